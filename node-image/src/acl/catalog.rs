@@ -36,7 +36,6 @@ pub const CATEGORIES: [&str; 21] = [
 /// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.
 const ELSEWHERE: &[&str] = &[
     "client|caching",
-    "client|capa",
     "client|getredir",
     "client|import-source",
     "client|tracking",

@@ -127,6 +127,8 @@ enum Filter<'a> {
     Name(&'a [u8]),
     LibName(&'a [u8]),
     LibVersion(&'a [u8]),
+    /// The letters of capabilities, all of which the client has.
+    Capabilities(&'a [u8]),
     Type(Type),
     /// At least this many seconds old.
     Age(u64),
@@ -202,6 +204,12 @@ impl<'a> Filters<'a> {
                 b"name" => Filter::Name(value),
                 b"lib-name" => Filter::LibName(value),
                 b"lib-ver" => Filter::LibVersion(value),
+                b"capa" if value.iter().all(|letter| *letter == b'r') => Filter::Capabilities(value),
+                b"capa" => {
+                    let (filter, value) = (if not { "NOT-CAPA" } else { "provided" }, value.escape_ascii());
+                    let text = format!("ERR Unknown capa found in the {filter} filter: {value}");
+                    return Err(CommandError::text(text));
+                }
                 b"type" => Filter::Type(Type::named(value)?),
                 b"maxage" => Filter::Age(seconds(value, "maxage")?),
                 b"idle" => Filter::Idle(seconds(value, "idle")?),
@@ -257,6 +265,9 @@ impl Filter<'_> {
             Filter::Name(name) => client.name.as_bytes() == *name,
             Filter::LibName(name) => client.lib_name.as_bytes() == *name,
             Filter::LibVersion(version) => client.lib_version.as_bytes() == *version,
+            Filter::Capabilities(letters) => {
+                letters.iter().all(|letter| client.capabilities().as_bytes().contains(letter))
+            }
             Filter::Type(wanted) => wanted.is_of(client),
             Filter::Age(least) => since(client.since) >= *least,
             Filter::Idle(least) => since(client.active) >= *least,

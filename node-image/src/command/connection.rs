@@ -238,12 +238,10 @@ fn reset(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
 }
 
 fn set_readonly(server: &mut Server, key: ClientKey, readonly: bool) -> CommandResult {
-    if !server.tunables.cluster_enabled {
-        return Err(CommandError::text("ERR This instance has cluster support disabled"));
-    }
     if let Some(client) = server.clients.get_mut(key) {
         client.readonly = readonly;
-        client.knows_cluster = true;
+        // A client that follows redirections also sends this to a replica of a single server.
+        client.knows_cluster |= !client.follows_redirects;
     }
     server.reply(key).ok();
     Ok(())
@@ -294,6 +292,14 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             let name = client_name(args.at(2))?;
             if let Some(client) = server.clients.get_mut(key) {
                 client.name = name;
+            }
+            server.reply(key).ok();
+        }
+        b"capa" => {
+            // Unknown capabilities are ignored, so that newer clients can name theirs.
+            let redirect = (2..args.len()).any(|index| args.is(index, "redirect"));
+            if let Some(client) = server.clients.get_mut(key) {
+                client.follows_redirects |= redirect;
             }
             server.reply(key).ok();
         }

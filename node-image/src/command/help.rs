@@ -5,6 +5,8 @@ pub(crate) use kv_data::command::help::{reply, unknown};
 
 pub(super) const CLIENT: &[&str] = &[
     "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CAPA <capability> [<capability> ...]",
+    "    Say what the client is able to do. With REDIRECT it is sent to the master, and not closed.",
     "GETNAME",
     "    Return the name of the current connection.",
     "ID",

@@ -162,3 +162,47 @@ fn a_new_master_knows_how_clients_used_the_one_before() {
     }
     assert!(new.report().single_server.is_some_and(|used| used.across_slots_ms.is_some()));
 }
+
+#[test]
+fn a_client_that_follows_redirections_is_told_the_new_master_and_stays() {
+    let nodes = Shard::new(1, |_| {}).nodes;
+    let [mut idle, mut waiting, mut plain] = [(); 3].map(|()| Wire::connect(&nodes[0]));
+    for client in [&mut idle, &mut waiting] {
+        assert_eq!(client.run("CLIENT CAPA unknown redirect"), "+OK");
+        assert_eq!(client.run("SELECT 2"), "+OK");
+        assert_eq!(client.run("MSET a 1 b 2"), "+OK");
+    }
+    assert_eq!(plain.run("CLIENT LIST CAPA r").matches(" capa=r ").count(), 2);
+    waiting.send(&["BLPOP", "x", "y", "0"]);
+    until("the client waits", || blocked(&nodes[0]) == 1);
+    until("the replica has everything", || nodes[0].report().offset == nodes[1].report().offset);
+    let second = config(2, &nodes[1], &[&nodes[0]]);
+    accept(&nodes[1], &second).unwrap();
+    accept(&nodes[0], &second).unwrap();
+    let is_moved = |reply: String| reply.starts_with("-MOVED ") && reply.ends_with(&nodes[1].port_text());
+    assert_eq!(waiting.read(), format!("-MOVED 16287 127.0.0.1:{}", nodes[1].port));
+    assert!(is_moved(idle.run("MGET a b")));
+    assert!(plain.is_closed());
+
+    // A client that was redirected later is closed, so the time for these two is over as well.
+    let mut late = Wire::connect(&nodes[0]);
+    assert!(is_moved(late.run("GET a")) && late.is_closed());
+    assert_eq!([idle.run("PING"), waiting.run("PING")], ["+PONG", "+PONG"]);
+}
+
+#[test]
+fn outside_of_a_cluster_a_replica_sends_such_a_client_to_its_parent() {
+    let (master, replica) = (Process::node(&[]), Process::node(&[]));
+    let [mut client, mut waiting, mut plain] = [(); 3].map(|()| Wire::connect(&replica));
+    assert_eq!([client.run("CLIENT CAPA redirect"), waiting.run("CLIENT CAPA redirect")], ["+OK", "+OK"]);
+    waiting.send(&["BLPOP", "x", "0"]);
+    until("the client waits", || blocked(&replica) == 1);
+    plain.run(&format!("REPLICAOF 127.0.0.1 {}", master.port));
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    let redirect = format!("-REDIRECT 127.0.0.1:{}", master.port);
+    for reply in [waiting.read(), client.run("SET a 1"), client.run("GET a")] {
+        assert_eq!(reply, redirect);
+    }
+    assert_eq!([client.run("READONLY"), client.run("GET a"), client.run("DEL a")], ["+OK", "$-1", &redirect]);
+    assert_eq!([waiting.run("PING"), plain.run("GET a")], ["+PONG", "$-1"]);
+}

@@ -45,6 +45,7 @@ subcommands! {
     "acl|setuser" -3 [ADMIN LOADING STALE PLAIN] "6.0.0", "Makes or changes a user.";
     "acl|users" 2 [ADMIN LOADING STALE PLAIN] "6.0.0", "Names all users.";
     "acl|whoami" 2 [LOADING STALE PLAIN] "6.0.0", "Names the user of the connection.";
+    "client|capa" -3 [LOADING STALE PLAIN] "8.0.0", "Says what the client is able to do.";
     "client|getname" 2 [LOADING STALE PLAIN] "2.6.9", "Returns the name that the connection was given.";
     "client|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "client|id" 2 [LOADING STALE PLAIN] "5.0.0", "Returns the number of the connection, which no other one ever has.";

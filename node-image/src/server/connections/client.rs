@@ -107,6 +107,8 @@ pub struct Client {
     pub readonly: bool,
     /// The client sent CLUSTER, READONLY or READWRITE, so it understands MOVED.
     pub knows_cluster: bool,
+    /// The client sent `CLIENT CAPA redirect`, so it follows a redirection to the master.
+    pub follows_redirects: bool,
     /// When the client was first told that its requests belong to another node.
     pub misdirected: Option<Instant>,
     /// Why the next requests do not run.
@@ -207,6 +209,7 @@ impl Client {
             lib_version: String::new(),
             readonly: false,
             knows_cluster: false,
+            follows_redirects: false,
             misdirected: None,
             blocked: None,
             closing: false,
@@ -269,6 +272,18 @@ impl Client {
 
     fn shown(&self, address: SocketAddr) -> String {
         self.socket.as_ref().map_or_else(|| address.to_string(), |path| format!("{path}:0"))
+    }
+
+    /// Whether the client finds a new master by a redirection, so that it need not be closed.
+    #[must_use]
+    pub fn can_be_redirected(&self) -> bool {
+        self.knows_cluster || self.follows_redirects
+    }
+
+    /// The letters of the client's capabilities, as `CLIENT LIST` shows them.
+    #[must_use]
+    pub fn capabilities(&self) -> &'static str {
+        if self.follows_redirects { "r" } else { "" }
     }
 
     /// Whether this is the parent that this node follows.

@@ -10,6 +10,9 @@
 //! single server. If none did, all of them may be clients of a cluster. Then they first get MOVED, and are closed a
 //! moment later. A client of a cluster loses nothing by that: its running requests were answered, and it knows the new
 //! master.
+//!
+//! A client that sent `CLIENT CAPA redirect` is served like by a single server, too, but is never closed for a change of
+//! master: it gets MOVED.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -83,7 +86,7 @@ impl Server {
         let plain = self.clients.keys_where(|client| {
             matches!(client.kind, Kind::Normal)
                 && !client.user.is_peer()
-                && !client.knows_cluster
+                && !client.can_be_redirected()
                 && !client.is_subscriber()
         });
         for key in plain {
@@ -120,7 +123,9 @@ impl Server {
         let (mut lost, mut later) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut self.connections.misdirected) {
             // The key may belong to another client by now.
-            let Some(client) = self.clients.get(key).filter(|client| !client.knows_cluster) else { continue };
+            let Some(client) = self.clients.get(key).filter(|client| !client.can_be_redirected()) else {
+                continue;
+            };
             match client.misdirected {
                 Some(told) if is_due(told) && client.input.is_empty() => lost.push(key),
                 Some(_) => later.push(key),

@@ -101,7 +101,7 @@ impl Server {
         commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)>,
     ) -> Verdict {
         if !self.tunables.cluster_enabled {
-            return Verdict::Run;
+            return if client.follows_redirects { self.route_to_parent(client, any) } else { Verdict::Run };
         }
         let (mut slot, mut writes, mut readonly) = (None, any.contains(Flags::WRITE), client.readonly);
         let (mut found, at) = (Found::default(), At { db: client.db, now: self.clock.unix_ms });
@@ -171,6 +171,23 @@ impl Server {
             Route::Hold if self.gate.pause.is_some() => Verdict::Hold,
             Route::Hold => Verdict::Redirect(CommandError::text("CLUSTERDOWN The cluster is down")),
             Route::Elsewhere(text) => Verdict::Redirect(CommandError::text(text)),
+        }
+    }
+
+    /// Outside of a cluster a replica sends a client with `CLIENT CAPA redirect` to its parent: for writes, and for reads
+    /// unless the client sent `READONLY`.
+    #[cold]
+    fn route_to_parent(&self, client: &Client, any: Flags) -> Verdict {
+        let concerns_parent =
+            any.contains(Flags::WRITE) || (any.contains(Flags::READONLY) && !client.readonly);
+        match self.replication.link().filter(|_| concerns_parent) {
+            None => Verdict::Run,
+            // The parent does not lead yet, and would send the client back.
+            Some(_) if self.replication.failover().is_some() => Verdict::Hold,
+            Some(link) => {
+                let (host, port) = &link.address;
+                Verdict::Redirect(CommandError::text(format!("REDIRECT {host}:{port}")))
+            }
         }
     }
 

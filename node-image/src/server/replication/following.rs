@@ -28,10 +28,10 @@ impl Server {
         }
         notice!("Following {}:{}", address.0, address.1);
         self.drop_link();
-        self.release_waits();
         self.replication.link_generation += 1;
         self.replication.link =
             Some(ParentLink::new(address, parent, self.replication.link_generation, self.clock.instant));
+        self.release_waits();
         crate::log::set_role(b'S');
         self.attach_if_due();
     }

@@ -11,7 +11,7 @@ use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait
 use crate::keyspace::{At, ValueRef};
 use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
-use crate::server::{Blocked, ClientKey, Server};
+use crate::server::{Blocked, Client, ClientKey, Server};
 
 /// The memory of an entry in a queue, besides the bytes of names and arguments.
 const ENTRY_OVERHEAD: usize = 128;
@@ -320,13 +320,13 @@ impl Server {
         }
     }
 
-    /// Ends the wait of a client whose key is served elsewhere. A client that uses cluster commands gets the error. Any
+    /// Ends the wait of a client whose key is served elsewhere. A client that follows redirections gets the error. Any
     /// other client is closed without a reply when another node leads, as happens with Sentinel. Most libraries then
     /// connect again, while an error would end a worker.
     fn send_away(&mut self, key: ClientKey, error: &CommandError) {
         self.end_key_wait(key);
         let error = error.to_string();
-        if self.clients.get(key).is_some_and(|client| client.knows_cluster) || !self.is_single_shard() {
+        if self.clients.get(key).is_some_and(Client::can_be_redirected) || !self.is_single_shard() {
             self.tell(key, &error);
         } else if error.starts_with("MOVED ") || error.starts_with("CLUSTERDOWN ") {
             self.close_when_answered(key);
@@ -351,11 +351,18 @@ impl Server {
         }
     }
 
-    /// Called when a node without a cluster begins to follow another one. All waiting clients are closed.
+    /// Called when a node without a cluster begins to follow another one. Waiting clients are closed, unless they
+    /// follow redirections.
     pub(super) fn release_waiting(&mut self) {
         for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Keys)) {
-            self.end_key_wait(key);
-            self.force_out(key);
+            if self.clients.get(key).is_some_and(|client| client.follows_redirects) {
+                if let Some(error) = self.is_misplaced(key) {
+                    self.send_away(key, &error);
+                }
+            } else {
+                self.end_key_wait(key);
+                self.force_out(key);
+            }
         }
     }
 }

@@ -30,8 +30,9 @@ impl Client {
         ];
         let flags: String = flags.into_iter().filter(|(_, holds)| *holds).map(|(flag, _)| flag).collect();
         let flags = if flags.is_empty() { "N" } else { &flags };
+        let capa = self.capabilities();
         format!(
-            "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa= db={} sub={} psub={} ssub={} multi={} \
+            "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={} \
              watch={} qbuf={} qbuf-free={} argv-mem={} multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={} \
              events={} cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
             self.id,
