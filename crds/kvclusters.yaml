@@ -247,7 +247,7 @@ spec:
                 type: array
               networkPolicy:
                 description: |-
-                  Who may connect to the nodes. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
+                  Who may connect to nodes and proxies. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
                   here can connect then, and nobody else. Local clusters ignore this field.
                 nullable: true
                 properties:
@@ -354,6 +354,114 @@ spec:
                         type: integer
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                type: object
+              proxy:
+                description: |-
+                  Proxies behind the Service `NAME-proxy`, for clients that know no cluster: they see one server, whatever happens to
+                  shards and masters. Changes restart no node. Absent: no proxies on Kubernetes, and one in a local cluster.
+                nullable: true
+                properties:
+                  image:
+                    description: |-
+                      Image of the proxies. Default: the image of the nodes. Set it while spec.image names a release without the program
+                      `/kv-proxy`.
+                    maxLength: 512
+                    minLength: 1
+                    nullable: true
+                    type: string
+                  reads:
+                    default:
+                      from: Master
+                      maxStaleness: 1s
+                      ownWrites: true
+                    description: Which nodes serve reads.
+                    properties:
+                      from:
+                        default: Master
+                        description: |-
+                          Master: the masters serve all reads. Replicas: the replicas share them. Nearest: nodes in the zone of the proxy are
+                          preferred. If no replica is fresh enough, the master serves.
+                        enum:
+                        - Master
+                        - Replicas
+                        - Nearest
+                        type: string
+                      maxStaleness:
+                        default: 1s
+                        description: The age of its data at which a replica gets no more reads, from 100ms to 1h.
+                        maxLength: 16
+                        pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.proxy.reads.maxStaleness must be from 100ms to 1h
+                          rule: duration(self) >= duration('100ms') && duration(self) <= duration('1h')
+                      ownWrites:
+                        default: true
+                        description: Whether a connection always reads what it wrote itself, also from replicas.
+                        type: boolean
+                    type: object
+                  replicas:
+                    default: 2
+                    description: Number of proxies. A local cluster has one, or none if this is 0.
+                    maximum: 64
+                    minimum: 0
+                    type: integer
+                  resources:
+                    description: |-
+                      Compute resources of each proxy's container. Default: requests of 10m CPU and 32Mi memory, or the defaults of a
+                      LimitRange in the namespace.
+                    nullable: true
+                    properties:
+                      limits:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "The most that a proxy may use of each resource, such as `memory: 256Mi`."
+                        maxProperties: 32
+                        type: object
+                      requests:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "The amount of each resource that is reserved for a proxy, such as `cpu: 500m`. A proxy uses one core at most."
+                        maxProperties: 32
+                        type: object
+                    type: object
+                  service:
+                    description: >-
+                      The Service `NAME-proxy`. It also gets the labels, annotations and IP families
+                      of spec.service.
+                    nullable: true
+                    properties:
+                      metadata:
+                        description: Labels and annotations, in addition to those of all Services.
+                        properties:
+                          annotations:
+                            additionalProperties:
+                              maxLength: 4096
+                              type: string
+                            description: Annotations. Those that begin with `kvcluster.io/` are set by the operator.
+                            maxProperties: 64
+                            type: object
+                          labels:
+                            additionalProperties:
+                              maxLength: 63
+                              pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
+                              type: string
+                            description: "Labels, such as `team: payments`. Those that begin with `kvcluster.io/` are set by the operator."
+                            maxProperties: 64
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: labels that begin with kvcluster.io/ are set by the operator
+                          rule: "!has(self.labels) || !self.labels.exists(key, key.startsWith('kvcluster.io/'))"
+                        - message: annotations that begin with kvcluster.io/ are set by the operator
+                          rule: "!has(self.annotations) || !self.annotations.exists(key, key.startsWith('kvcluster.io/'))"
+                      spec:
+                        description: |-
+                          Fields as in `kubectl explain service.spec`, such as `type` and `loadBalancerSourceRanges`. Of a port, `nodePort` can
+                          be set.
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                    type: object
                 type: object
               rebalance:
                 default:
@@ -1318,6 +1426,8 @@ spec:
               rule: "!has(self.source) || self.shards == (has(self.source.masters) ? size(self.source.masters) : 1)"
             - message: spec.source must have one of host and masters
               rule: "!has(self.source) || has(self.source.host) != has(self.source.masters)"
+            - message: "spec.proxy needs the name kv-proxy for its own login: rename that user of spec.users"
+              rule: "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')"
           status:
             description: "The last known state of the cluster. It is for users: the operator decides nothing from it."
             nullable: true
@@ -1638,6 +1748,46 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              proxy:
+                description: The proxies, if the cluster has any.
+                nullable: true
+                properties:
+                  address:
+                    default: ""
+                    description: Host and port that clients connect to.
+                    type: string
+                  instances:
+                    description: The proxies in order of their names.
+                    items:
+                      description: One proxy.
+                      properties:
+                        clients:
+                          description: >-
+                            Number of connected clients, up to 30 seconds ago. Absent if the proxy does not
+                            answer.
+                          minimum: 0
+                          nullable: true
+                          type: integer
+                        name:
+                          description: Name of the proxy's pod.
+                          type: string
+                        problem:
+                          description: Why the proxy is not ready.
+                          nullable: true
+                          type: string
+                        ready:
+                          default: false
+                          description: Whether the proxy takes new clients, and reaches the master of each shard.
+                          type: boolean
+                      required:
+                      - name
+                      type: object
+                    type: array
+                  ready:
+                    default: ""
+                    description: Number of ready proxies, and of wanted ones, such as `2/2`.
+                    type: string
+                type: object
               ready:
                 default: ""
                 description: Number of ready nodes, and of wanted ones, such as `6/6`.

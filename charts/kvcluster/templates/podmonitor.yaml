@@ -33,6 +33,34 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
+  name: {{ include "kvcluster.name" . }}-proxies
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "kvcluster.labelsWith" (list . $monitor.labels) | nindent 4 }}
+spec:
+  namespaceSelector:
+    {{- with .Values.watchNamespace }}
+    matchNames: [{{ quote . }}]
+    {{- else }}
+    any: true
+    {{- end }}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvcluster
+      app.kubernetes.io/component: proxy
+  podMetricsEndpoints:
+  - port: metrics
+    {{- with $monitor.interval }}
+    interval: {{ . }}
+    {{- end }}
+    relabelings:
+    - {action: replace, targetLabel: job, replacement: kvcluster-proxy}
+    - {action: replace, targetLabel: kvcluster, sourceLabels: [__meta_kubernetes_pod_label_kvcluster_io_proxy_of]}
+    - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
   name: {{ include "kvcluster.name" . }}
   namespace: {{ .Release.Namespace }}
   labels:

@@ -26,10 +26,14 @@ rules:
 - apiGroups: [apps]
   resources: [statefulsets]
   verbs: [get, list, watch, create, patch, delete]
+# spec.proxy
+- apiGroups: [apps]
+  resources: [deployments]
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch, create, patch]
-# delete: those for clients of a single server, once a cluster has several shards; external ones of removed nodes.
+# delete: those for clients of a single server, once a cluster has several shards; external ones of removed nodes; that of proxies.
 - apiGroups: [""]
   resources: [services]
   verbs: [get, list, watch, create, patch, delete]

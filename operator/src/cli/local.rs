@@ -68,9 +68,9 @@ enum Command {
     },
     /// Change how many shards there are, and replicas of each. Slots and their keys move while clients go on.
     Scale(Fields),
-    /// Start all nodes anew, one at a time in each shard: for a new version of the node program, for example. No write is lost.
+    /// Start all nodes anew, one at a time in each shard, and the proxy: for a new version of the node program, for example. No write is lost.
     Restart,
-    /// Show the log of a node; without a name what `up` told when it ran in the background.
+    /// Show the log of a node or of the proxy; without a name what `up` told when it ran in the background.
     Logs(logs::Args),
     /// Show the clusters that run on this machine.
     List,
@@ -126,8 +126,8 @@ struct UpArgs {
     #[arg(long)]
     bind: Option<IpAddr>,
     /// Port of the first node; the next node has the next port. For peers each node announces the port 10000 above
-    /// its own; it serves health and metrics 1500 above, and speaks the Sentinel protocol 3000 above. Default: 7000,
-    /// or what the folder was started with before.
+    /// its own; it serves health and metrics 1500 above, and speaks the Sentinel protocol 3000 above. The proxy has the
+    /// port 4500 above the first node's, and the next one for health and metrics. Default: 7000, or what the folder was started with before.
     #[arg(long)]
     base_port: Option<u16>,
     /// URL to which each warning and each change of master is posted as JSON.

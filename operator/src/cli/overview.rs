@@ -9,7 +9,7 @@ use kv_core::shard::Role;
 
 use super::show::{age, columns, size, words};
 use crate::crd::{
-    KvCluster, KvClusterStatus, MoveState, NodeHealth, NodeStatus, Receipt, ShardStatus, State,
+    KvCluster, KvClusterStatus, MoveState, NodeHealth, NodeStatus, ProxyStatus, Receipt, ShardStatus, State,
 };
 use crate::engine::STALLED;
 
@@ -99,6 +99,7 @@ pub fn overview(cluster: &KvCluster, extra: &NodeColumns, all: bool, now: Timest
         1 => lines.push("1 shard is as it should be; --all shows it".to_owned()),
         many => lines.push(format!("{many} shards are as they should be; --all shows them")),
     }
+    lines.extend(status.proxy.iter().flat_map(proxies));
     let told = remarks(cluster, now);
     if !told.is_empty() {
         lines.push(String::new());
@@ -136,7 +137,7 @@ pub fn remarks(cluster: &KvCluster, now: Timestamp) -> Vec<String> {
     let problems = problems.filter(|problem| !told.iter().any(|told| told.contains(problem)));
     lines.extend(problems.take(SHOWN_PROBLEMS));
     lines.extend(moving(&status));
-    let advice = cluster.spec.memory_advice();
+    let advice = cluster.spec.memory_advice().into_iter().chain(cluster.spec.proxy_advice());
     lines.extend(advice.map(|advice| format!("Note: {advice}")));
     lines.extend(status.failovers.first().map(|last| change_of_master(last, now)));
     lines
@@ -216,6 +217,23 @@ fn shards(shards: &[&ShardStatus], extra: &NodeColumns) -> Vec<String> {
         lines.push(shard_line(shard));
         lines.extend(table.by_ref().take(shard.nodes.len()));
     }
+    lines
+}
+
+/// A table of the proxies below an empty line, with their address as a heading.
+fn proxies(status: &ProxyStatus) -> Vec<String> {
+    let mut rows = vec![words(&["PROXY", "CLIENTS", "STATE"])];
+    for proxy in &status.instances {
+        let clients = proxy.clients.map_or_else(|| "-".to_owned(), |clients| clients.to_string());
+        let state = proxy
+            .problem
+            .as_ref()
+            .map_or_else(|| "Ready".to_owned(), |problem| format!("Not ready: {problem}"));
+        rows.push(vec![format!("  {}", proxy.name), clients, state]);
+    }
+    let mut lines = columns(&rows);
+    lines.insert(1, format!("{}: {} ready", status.address, status.ready));
+    lines.insert(0, String::new());
     lines
 }
 
@@ -347,6 +365,24 @@ shard 0: slots 0-5460, 120 keys, memory 1.50M of 512.00M
 Degraded for 4m: shard 0: waits for shop-0-1 to be in step; and more
 Slots moved: 3/9; shard 0 to 1: 1.00K of 2.00K, 12s left";
         assert_eq!(text(&cluster(1, status), &extra, false), expected);
+    }
+
+    #[test]
+    fn proxies_are_shown_with_their_clients_and_why_they_are_not_ready() {
+        let instances = [
+            json!({ "name": "a", "ready": true, "clients": 12 }),
+            json!({ "name": "b", "problem": "it starts" }),
+        ];
+        let status =
+            json!({ "proxy": { "address": "shop-proxy:6379", "ready": "1/2", "instances": instances } });
+        let expected = "
+
+PROXY   CLIENTS   STATE
+shop-proxy:6379: 1/2 ready
+  a     12        Ready
+  b     -         Not ready: it starts";
+        let text = text(&cluster(1, status), &NodeColumns::default(), false);
+        assert!(text.ends_with(expected), "{text}");
     }
 
     #[test]

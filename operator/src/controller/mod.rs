@@ -469,9 +469,13 @@ fn wanted(object: &KvCluster, mut spec: ClusterSpec) -> Wanted {
             .entry("cluster-preferred-endpoint-type".to_owned())
             .or_insert_with(|| "hostname".to_owned());
     }
+    let mut access = object.access(Some(names::auth(&object.name_any())));
+    if object.spec.proxy.is_some() {
+        access.admit_proxies(names::proxy(&object.name_any()));
+    }
     Wanted {
         spec,
-        access: object.access(Some(names::auth(&object.name_any()))),
+        access,
         tls: WantedTls::of(object),
         generation: object.metadata.generation.unwrap_or_default(),
         problems: Vec::new(),

@@ -255,7 +255,7 @@ fn role_labels(status: &KvClusterStatus) -> BTreeMap<&str, Option<&'static str>>
 enum News {
     /// Nothing is new, except for offsets that hardly grew.
     None,
-    /// Only offsets or loads have changed.
+    /// Only offsets, loads or the numbers of the proxies' clients have changed.
     Offsets,
     /// Only messages, or the progress of slot moves, have changed.
     Words,
@@ -286,6 +286,7 @@ fn words(status: &KvClusterStatus) -> KvClusterStatus {
         condition.last_transition_time = Time(Timestamp::UNIX_EPOCH);
     }
     status.shards.iter_mut().for_each(|shard| shard.usage = None);
+    status.proxy.iter_mut().flat_map(|proxy| &mut proxy.instances).for_each(|proxy| proxy.clients = None);
     for node in status.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
         (node.offset, node.lag_bytes, node.lag) = (None, None, None);
     }
@@ -297,6 +298,7 @@ fn facts(status: &KvClusterStatus) -> KvClusterStatus {
     for condition in &mut status.conditions {
         condition.message.clear();
     }
+    status.proxy.iter_mut().flat_map(|proxy| &mut proxy.instances).for_each(|proxy| proxy.problem = None);
     if is_rebalancing(&status) {
         // Each move changes the configs of two shards several times.
         status.conditions.iter_mut().for_each(|condition| condition.reason.clear());
@@ -319,7 +321,9 @@ fn moved(before: &KvClusterStatus, after: &KvClusterStatus) -> bool {
     };
     let grew = |(before, after): (&u64, u64)| before.abs_diff(after) > OFFSETS_GROWTH;
     let turned = |(before, after): (&u64, u64)| before.abs_diff(after) > RATE.max(after / 2);
-    offsets(before).iter().zip(offsets(after)).any(grew) || rates(before).iter().zip(rates(after)).any(turned)
+    before.proxy != after.proxy
+        || offsets(before).iter().zip(offsets(after)).any(grew)
+        || rates(before).iter().zip(rates(after)).any(turned)
 }
 
 #[cfg(test)]
@@ -371,6 +375,16 @@ mod tests {
         assert_eq!(news(&before, &moving(2, "3/9", "a-0-0")), News::Words);
         assert_eq!(news(&before, &moving(2, "3/9", "a-0-1")), News::Facts);
         assert_eq!(news(&before, &status("6/6", "all", 100, 1)), News::Facts);
+    }
+
+    #[test]
+    fn the_clients_of_proxies_are_told_seldom() {
+        let with = |ready: bool, clients: u64| {
+            let proxy = json!({ "instances": [{ "name": "a", "ready": ready, "clients": clients }] });
+            KvClusterStatus { proxy: serde_json::from_value(proxy).unwrap(), ..status("6/6", "all", 100, 1) }
+        };
+        assert_eq!(news(&with(true, 1), &with(true, 2)), News::Offsets);
+        assert_eq!(news(&with(true, 1), &with(false, 1)), News::Facts);
     }
 
     #[test]

@@ -149,6 +149,7 @@ async fn pods_are_labelled_though_the_status_is_refused() {
         shards: 1,
         failovers: Vec::new(),
         moved: None,
+        proxy: None,
         moves: Vec::new(),
     };
     publisher.status(&update).await.unwrap_err();

@@ -23,6 +23,7 @@ mod metadata;
 mod moves;
 mod network;
 mod pod;
+mod proxy;
 mod quantity;
 mod rebalance;
 mod receipt;
@@ -51,6 +52,9 @@ pub use metadata::Metadata;
 pub use moves::MoveStatus;
 pub use network::NetworkPolicy;
 pub use pod::PodTemplate;
+pub use proxy::{
+    PROXY_PASSWORD_KEY, PROXY_USER, Proxy, ProxyInstance, ProxyResources, ProxyStatus, Reads, ReadsFrom,
+};
 pub use quantity::quantity;
 pub use rebalance::{Rebalance, RebalanceStrategy, SingleServerClients};
 pub use receipt::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
@@ -134,6 +138,10 @@ pub use validate::{InvalidField, describe};
         "rule": "!has(self.source) || has(self.source.host) != has(self.source.masters)",
         "message": "spec.source must have one of host and masters",
     },
+    {
+        "rule": "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')",
+        "message": "spec.proxy needs the name kv-proxy for its own login: rename that user of spec.users",
+    },
 ]))]
 pub struct KvClusterSpec {
     /// Number of shards. Each serves a part of the 16384 slots. After a change, slots move between the shards while
@@ -202,7 +210,12 @@ pub struct KvClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<Service>,
 
-    /// Who may connect to the nodes. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
+    /// Proxies behind the Service `NAME-proxy`, for clients that know no cluster: they see one server, whatever happens to
+    /// shards and masters. Changes restart no node. Absent: no proxies on Kubernetes, and one in a local cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Box<Proxy>>,
+
+    /// Who may connect to nodes and proxies. Absent: the operator makes no NetworkPolicy. The nodes, the operator and what is named
     /// here can connect then, and nobody else. Local clusters ignore this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_policy: Option<NetworkPolicy>,

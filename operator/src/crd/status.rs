@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use kv_core::plan::ShardStatus;
 
-use super::{ExternalStatus, MoveStatus, Receipt, schema};
+use super::{ExternalStatus, MoveStatus, ProxyStatus, Receipt, schema};
 
 /// The last known state of the cluster. It is for users: the operator decides nothing from it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -74,6 +74,10 @@ pub struct KvClusterStatus {
     /// Where clients outside the pods' network start. While it is absent, the condition Exposed says what is waited for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external: Option<ExternalStatus>,
+
+    /// The proxies, if the cluster has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ProxyStatus>,
 
     /// The shards in order of their index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -113,7 +113,10 @@ impl Findings {
             self.pod(template);
         }
         for (name, template) in spec.service.iter().flat_map(super::Service::templates) {
-            self.one_service(&format!("spec.service.{name}"), template);
+            self.one_service(&format!("spec.service.{name}"), template, &[6379, 26379]);
+        }
+        if let Some(template) = spec.proxy.as_ref().and_then(|proxy| proxy.service.as_ref()) {
+            self.one_service("spec.proxy.service", template, &[6379]);
         }
         if let Some(external) = spec.external() {
             self.external_services(external);
@@ -207,7 +210,7 @@ impl Findings {
         });
     }
 
-    fn one_service(&mut self, field: &str, template: &ServiceTemplate) {
+    fn one_service(&mut self, field: &str, template: &ServiceTemplate, ports: &[u16]) {
         self.metadata(&format!("{field}.metadata"), &template.metadata);
         let (field, spec) = (format!("{field}.spec"), &template.spec);
         self.fields::<ServiceSpec>(&field, spec);
@@ -217,8 +220,10 @@ impl Findings {
         });
         for (index, port) in items(spec, "ports") {
             let field = format!("{field}.ports[{index}]");
-            let is_own = port.get("port").is_some_and(|port| [json!(6379), json!(26379)].contains(port));
-            self.require(is_own, &format!("{field}.port"), || "must be 6379 or 26379".to_owned());
+            let is_own = port.get("port").is_some_and(|port| ports.iter().any(|own| port == own));
+            self.require(is_own, &format!("{field}.port"), || {
+                format!("must be {}", ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" or "))
+            });
             if let Some(port) = port.as_object() {
                 self.closed(&field, port, &["appProtocol", "name", "protocol", "targetPort"]);
             }

@@ -1,5 +1,5 @@
 //! Turns the spec of a KvCluster into the planner's spec, or names every field that is wrong. The checks of a part of the spec stand beside its
-//! types, in `failover`, `rebalance`, `replication`, `source` and `users`.
+//! types, in `failover`, `proxy`, `rebalance`, `replication`, `source` and `users`.
 //!
 //! The API server checks the same rules by the schema, except for two: the directives of `spec.config`, and the shards that
 //! `spec.rebalance.weights` names.
@@ -15,7 +15,7 @@ use kv_core::spec::ClusterSpec;
 use super::duration::duration;
 use super::quantity::{meant, quantity};
 use super::schema::MAX_NAME;
-use super::{GameDays, KvCluster, KvClusterSpec, memory};
+use super::{GameDays, KvCluster, memory};
 
 /// A field with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,7 +65,9 @@ impl KvCluster {
             );
             found.metadata("spec.storage.volume.metadata", &volume.metadata);
         }
-        found.resources(spec);
+        if let Some(resources) = &spec.resources {
+            found.resources("spec.resources", &resources.limits, &resources.requests);
+        }
         if let Some(service) = &spec.service {
             found.service(service);
         }
@@ -74,6 +76,7 @@ impl KvCluster {
         }
         #[cfg(feature = "kubernetes")]
         found.templates(spec);
+        found.proxy(spec);
         let rebalance = found.rebalance(&spec.rebalance);
         found.access(spec);
         if let Some(tls) = &spec.tls {
@@ -136,15 +139,19 @@ impl Findings {
         }
     }
 
-    /// Checks the quantities of `spec.resources`. Without this check the API server would refuse the StatefulSet later, with a regular
+    /// Checks the quantities of a container. Without this check the API server would refuse the workload later, with a regular
     /// expression and without the name of a field. A memory of `512m` is half a byte: no node could start with it.
-    fn resources(&mut self, spec: &KvClusterSpec) {
-        let Some(resources) = &spec.resources else { return };
-        for (part, quantities) in [("limits", &resources.limits), ("requests", &resources.requests)] {
+    pub(super) fn resources(
+        &mut self,
+        field: &str,
+        limits: &BTreeMap<String, Quantity>,
+        requests: &BTreeMap<String, Quantity>,
+    ) {
+        for (part, quantities) in [("limits", limits), ("requests", requests)] {
             for (name, Quantity(text)) in quantities {
                 let least = if name == "memory" { 1024.0 * 1024.0 } else { 0.0 };
                 let holds = quantity(text).is_some_and(|number| number == 0.0 || number >= least);
-                self.require(holds, &format!("spec.resources.{part}.{name}"), || {
+                self.require(holds, &format!("{field}.{part}.{name}"), || {
                     let meant =
                         meant(text).map_or_else(String::new, |meant| format!("; did you mean {meant}?"));
                     format!("must be a quantity such as 500m or 1Gi, not {text:?}{meant}")

@@ -1,5 +1,5 @@
 //! A connection to one node's control protocol ([`kv_core::control`]): it sends `KV` commands, and reads the reports
-//! that answer them.
+//! that answer them. Proxies are reached in the same way, with `PROXY` commands.
 
 use std::io;
 use std::sync::Arc;
@@ -192,6 +192,15 @@ pub enum Request {
     CheckUsers(Arc<str>),
     /// Take over what is newer in this table of users: a [`Table`](kv_core::users::Table) as JSON.
     MergeUsers(Arc<str>),
+    /// For a proxy: take this cluster map.
+    ProxyMap {
+        /// The map, as in [`Request::Map`].
+        map: Arc<[u8]>,
+        /// The zones of the proxy and of the nodes as JSON, if the proxy has one.
+        zones: Option<String>,
+    },
+    /// For a proxy: describe your state, in lines as those of `INFO`.
+    ProxyInfo,
 }
 
 impl Request {
@@ -213,6 +222,8 @@ impl Request {
             Self::Config(_) => "KV CONFIG",
             Self::Users | Self::MergeUsers(_) => "KV USERS",
             Self::CheckUsers(_) => "KV USERS CHECK",
+            Self::ProxyMap { .. } => "PROXY MAP",
+            Self::ProxyInfo => "PROXY INFO",
         }
     }
 
@@ -255,7 +266,11 @@ impl Request {
             }
             Self::Map(map) => _ = command.bytes(map),
             Self::Config(text) => _ = command.arg(text),
-            Self::Users => {}
+            Self::Users | Self::ProxyInfo => {}
+            Self::ProxyMap { map, zones } => {
+                command.bytes(map);
+                zones.iter().for_each(|zones| _ = command.arg(zones));
+            }
             Self::CheckUsers(table) | Self::MergeUsers(table) => _ = command.arg(table),
         }
         Ok(command)
@@ -267,6 +282,7 @@ pub struct NodeClient {
     uid: ClusterUid,
     name: String,
     address: NodeAddress,
+    user: &'static str,
     /// The passwords that the node may have, the likeliest first. A node keeps the password that was valid when it
     /// started.
     passwords: Vec<String>,
@@ -278,7 +294,13 @@ impl NodeClient {
     /// A client that is not connected yet.
     #[must_use]
     pub fn new(uid: ClusterUid, name: String, address: NodeAddress, passwords: Vec<String>) -> Self {
-        Self { uid, name, address, passwords, dialer: Dialer::default(), line: Mutex::new(None) }
+        Self { uid, name, address, user: USER, passwords, dialer: Dialer::default(), line: Mutex::new(None) }
+    }
+
+    /// Logs in as another user than that of the control protocol.
+    #[must_use]
+    pub fn logging_in_as(self, user: &'static str) -> Self {
+        Self { user, ..self }
     }
 
     /// Connects by TLS whenever the dialer says so.
@@ -318,7 +340,8 @@ impl NodeClient {
             .map_err(|_| self.protocol(request, "another answer than expected".into()))
     }
 
-    async fn send(&self, request: &Request) -> Result<Vec<u8>, ClientError> {
+    /// Sends a request, and returns the text of its answer.
+    pub(super) async fn send(&self, request: &Request) -> Result<Vec<u8>, ClientError> {
         let command =
             request.command(&self.uid).map_err(|error| self.protocol(request, error.to_string()))?.finish();
         let (mut line, fresh) = self.line().await?;
@@ -390,7 +413,7 @@ impl NodeClient {
                 .map(Line::secured)
                 .map_err(|error| self.unreachable(format!("TLS: {error}")))?,
         };
-        let login = Command::new("AUTH").arg(USER).arg(password).finish();
+        let login = Command::new("AUTH").arg(self.user).arg(password).finish();
         let reply = timeout(CONNECT_TIMEOUT, line.ask(&login))
             .await
             .map_err(|_| self.stuck(format!("no answer to AUTH in {CONNECT_TIMEOUT:?}")))?;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_core::control::digest;
 use kv_core::id::{ClusterUid, NodeId};
 use kv_core::plan::{Action, Problem, plan};
 use kv_core::source::Source;
@@ -39,6 +40,7 @@ mod lost;
 mod moves;
 mod next_pass;
 mod prober;
+mod proxies;
 mod publish;
 mod receipts;
 mod report;
@@ -54,6 +56,8 @@ pub use hook::{BadHook, Hook};
 use jobs::Jobs;
 use lost::Lost;
 use prober::Prober;
+use proxies::Proxies;
+pub use proxies::look_at_proxies;
 pub use publish::{Event, Publisher, StatusUpdate};
 use report::Reporter;
 pub use resource::{INVALID_SPEC, STALLED, resource_status};
@@ -121,6 +125,8 @@ pub struct Engine<P: Provider + 'static> {
     users: Users,
     /// The certificates, and which of them the nodes serve.
     tls: tls::Tls,
+    /// The proxies, and what they were told.
+    proxies: Proxies,
     /// Whether the plan has changed since the workloads that are being applied were planned.
     apply_again: bool,
     /// When what could not be applied is to be tried again.
@@ -150,6 +156,7 @@ impl<P: Provider + 'static> Engine<P> {
         Self {
             sight: Sight::new(prober),
             reporter: Reporter::new(identity.name.clone(), publisher, before),
+            proxies: Proxies::new(Arc::clone(&wake)),
             identity,
             provider,
             wake,
@@ -172,6 +179,10 @@ impl<P: Provider + 'static> Engine<P> {
     pub async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
         loop {
             let mut now = wanted.borrow_and_update().clone();
+            // The nodes get a password that was just generated at once, and not when the Secrets are read again.
+            now.access
+                .secrets
+                .extend(self.provider.proxy_password().map(|password| digest(password.as_bytes())));
             let asked = now.spec.shards;
             let window = Duration::from_millis(now.spec.rebalance.stabilization_ms);
             now.spec.shards = self.steady.look(asked, window, Instant::now());
@@ -211,18 +222,24 @@ impl<P: Provider + 'static> Engine<P> {
             }
         };
         self.renew_password();
+        self.proxies.follow(
+            sighting.proxies.clone(),
+            self.provider.proxy_password(),
+            &self.sight.prober.dialer,
+        );
         let observed = self.sight.observe(&self.identity, &sighting, wanted).await;
         let plan = plan(&wanted.spec, &observed);
         for shard in &plan.shards {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");
         }
         self.act(wanted, &observed, &plan);
+        self.proxies.tell(&plan, &sighting.nodes);
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
         self.reporter.advise(&wanted.spec.config, sighting.advice);
         let generation = wanted.generation.min(self.applied).min(self.told);
         self.reporter.secure = self.secure(wanted, &observed);
         let problems = (sighting.problems, sighting.waits.as_slice(), sighting.conditions);
-        self.reporter.status(wanted, (generation, asked), &observed, &plan, problems);
+        self.reporter.status(wanted, (generation, asked), &observed, &plan, &self.proxies, problems);
         self.next_pass(&wanted.spec, &observed, &plan)
     }
 

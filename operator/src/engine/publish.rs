@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::crd::{MoveStatus, Receipt};
+use crate::crd::{MoveStatus, ProxyStatus, Receipt};
 
 /// How long to wait before another attempt to publish the status.
 const RETRY: Duration = Duration::from_secs(1);
@@ -53,6 +53,8 @@ pub struct StatusUpdate {
     pub moved: Option<String>,
     /// The last finished slot moves, the latest first.
     pub moves: Vec<MoveStatus>,
+    /// The proxies, if the cluster has any.
+    pub proxy: Option<ProxyStatus>,
 }
 
 /// Where status and events go. The engine calls it in every pass, so an unchanged status must cost nothing.
@@ -221,6 +223,7 @@ mod tests {
             shards: 1,
             failovers: Vec::new(),
             moved: None,
+            proxy: None,
             moves: Vec::new(),
         };
         outbox.status(update);

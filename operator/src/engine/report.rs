@@ -12,6 +12,7 @@ use super::health::Health;
 use super::jobs::Job;
 use super::moves::Moves;
 use super::prober::Prober;
+use super::proxies::Proxies;
 use super::publish::{Event, Outbox, Publisher, StatusUpdate};
 use super::receipts::{News, Receipts};
 use super::turns::Turns;
@@ -126,6 +127,7 @@ impl Reporter {
         (generation, asked): (i64, u16),
         observed: &Observed,
         plan: &Plan,
+        proxies: &Proxies,
         (problems, waits, conditions): (Vec<Problem>, &[Problem], Vec<Condition>),
     ) {
         let mut all = wanted.problems.clone();
@@ -151,6 +153,7 @@ impl Reporter {
             }
             status.conditions.push(secure.clone());
         }
+        proxies.judge(&mut status);
         let serves = plan.shards.iter().all(|shard| shard.serving || shard.follows);
         for turn in self.turns.look(&status.conditions, serves) {
             self.event(None, turn.warning, &turn.reason, turn.message);
@@ -163,6 +166,7 @@ impl Reporter {
             failovers: self.receipts.list().to_vec(),
             moved,
             moves: self.moves.over().to_vec(),
+            proxy: proxies.status(),
         });
     }
 }

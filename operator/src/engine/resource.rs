@@ -46,6 +46,7 @@ pub fn resource_status(
         image: cluster.spec.image.clone().unwrap_or_default(),
         volume_size: None,
         external: None,
+        proxy: update.proxy.clone(),
         shards: status.shards.clone(),
         moved: update.moved.clone(),
         moves: status.moves.iter().take(SHOWN_MOVES).map(Into::into).chain(update.moves.clone()).collect(),
@@ -133,6 +134,7 @@ mod tests {
                 shards: 1,
                 failovers: Vec::new(),
                 moved: None,
+                proxy: None,
                 moves: Vec::new(),
             };
             resource_status(&cluster, None, &update, Timestamp::UNIX_EPOCH)

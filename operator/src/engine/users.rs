@@ -216,7 +216,8 @@ impl Exchange {
     /// Users of the spec need nodes that keep a table.
     fn too_old(&self) -> Option<String> {
         let old = self.peers.iter().find(|peer| peer.digest.is_none())?;
-        (self.access.users.len() > 1).then(|| {
+        let of_spec = self.access.users.iter().filter(|user| !user.is_of_proxies());
+        (of_spec.count() > 1).then(|| {
             format!(
                 "spec.users: {} runs release {}, which cannot have them; update its image",
                 old.name, old.version

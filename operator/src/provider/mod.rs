@@ -14,9 +14,11 @@ use kv_core::source::Source;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 pub mod local;
+pub mod proxy;
 pub mod tenure;
 mod tls;
 
+pub use proxy::{SightedProxies, SightedProxy};
 use tenure::Tenure;
 pub use tls::TlsProvider;
 
@@ -77,6 +79,9 @@ pub trait Provider: TlsProvider {
     fn control_password(&self) -> Option<String> {
         None
     }
+
+    /// The present password of the proxies; `None` while there is none.
+    fn proxy_password(&self) -> Option<String>;
 
     /// The operator's tenure; `None` if there is only one operator.
     fn tenure(&self) -> Option<Arc<Tenure>> {
@@ -173,6 +178,8 @@ pub struct Sighting {
     pub advice: Vec<Problem>,
     /// Conditions that only the provider can judge.
     pub conditions: Vec<Condition>,
+    /// The proxies; `None` if the cluster is to have none.
+    pub proxies: Option<SightedProxies>,
 }
 
 impl Sighting {

@@ -41,7 +41,7 @@ pub trait TlsProvider: Send + Sync {
         before: Option<&SecretValues>,
     ) -> impl Future<Output = Result<bool, Self::TlsError>> + Send;
 
-    /// Has a changed Secret reach a node soon. Without this call, or if it fails, the Secret arrives later.
+    /// Has a changed Secret reach a node or a proxy soon. Without this call, or if it fails, the Secret arrives later.
     fn hurry(&self, node: &str) -> impl Future<Output = ()> + Send;
 
     /// Orders a certificate from cert-manager, unless the same order stands.

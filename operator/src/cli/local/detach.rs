@@ -10,13 +10,16 @@ use super::super::print;
 use super::output::{all_processes, how_to_connect};
 use super::{Failure, UpArgs};
 use crate::crd::{KvCluster, KvClusterStatus, NodeHealth, ShardStatus, State};
-use crate::provider::local::admit;
 use crate::provider::local::files::create_dir;
 use crate::provider::local::layout::{Layout, LayoutError};
+use crate::provider::local::{admit, proxy};
 use crate::quote::{quoted, quoted_path};
 
 /// How long to wait for the cluster to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long a cluster that is ready waits for a proxy that runs and is not.
+const PROXY_WITHIN: Duration = Duration::from_secs(5);
 
 /// How often to check whether the cluster is ready.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -66,6 +69,7 @@ async fn wait_for(
     mut lives: impl FnMut() -> Result<(), Failure>,
 ) -> Result<ExitCode, Failure> {
     let deadline = Instant::now() + READY_WITHIN;
+    let mut proxy_deadline = None;
     loop {
         lives()?;
         // Ignores the status of another `up` that was started at the same time.
@@ -75,9 +79,16 @@ async fn wait_for(
         if let Some((cluster, is)) =
             goal.and_then(|(cluster, status)| Some((cluster, reached(cluster, status)?)))
         {
+            let until = *proxy_deadline.get_or_insert_with(|| Instant::now() + PROXY_WITHIN);
+            if status.as_ref().is_some_and(|status| awaits_proxy(layout, status)) && Instant::now() < until {
+                sleep(PERIOD).await;
+                continue;
+            }
+            let mut cluster = cluster.clone();
+            cluster.status.clone_from(&status);
             let settings = layout.load_settings()?.unwrap_or_default();
-            let rows = all_processes(layout, cluster, settings.base_port);
-            print(&how_to_connect(layout, cluster, is, &rows, settings.bind))?;
+            let rows = all_processes(layout, &cluster, settings.base_port);
+            print(&how_to_connect(layout, &cluster, is, &rows, settings.bind))?;
             print(&format!("Stop it with: {}", how_to_stop(layout)))?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -88,6 +99,12 @@ async fn wait_for(
         }
         sleep(PERIOD).await;
     }
+}
+
+/// Whether the proxy runs, and is not ready yet.
+fn awaits_proxy(layout: &Layout, status: &KvClusterStatus) -> bool {
+    let mut proxies = status.proxy.iter().flat_map(|proxy| &proxy.instances);
+    proxies.any(|proxy| !proxy.ready) && proxy::recorded(layout).is_some()
 }
 
 fn locked(layout: &Layout, pid: i32) -> Failure {

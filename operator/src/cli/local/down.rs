@@ -13,7 +13,7 @@ use super::Failure;
 use super::output::loses_data;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::process::{Process, Record};
-use crate::provider::local::{admit, stop_at_once, stop_processes};
+use crate::provider::local::{admit, stop_at_once, stop_processes, stop_proxy};
 
 /// How long `up` may take to stop its nodes.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -55,6 +55,7 @@ pub async fn down(layout: &Layout, purge: bool) -> Result<ExitCode, Failure> {
 async fn deleted(layout: &Layout) -> Result<ExitCode, Failure> {
     let found = strays(layout).count();
     end(|| Record::operators(layout.dir()).next().map(|record| record.pid)).await?;
+    stop_proxy(layout).await;
     let left: Vec<_> = strays(layout).filter_map(Process::adopt).collect();
     join_all(left.into_iter().map(stop_at_once)).await;
     if found == 0 {

@@ -17,7 +17,8 @@ use crate::engine::{Event, PASSWORD, Publisher, Wanted};
 use crate::force::Force;
 use crate::provider::local::launch::{Launch, RESTARTED};
 use crate::provider::local::layout::Layout;
-use crate::provider::local::{LocalProvider, admit};
+use crate::provider::local::{LocalProvider, admit, proxy};
+use crate::provider::proxy::ProxySettings;
 use crate::tls::WantedTls;
 use crate::wish::wishes;
 
@@ -155,6 +156,7 @@ pub fn launch(
         tls_file: None,
         bind: layout.load_settings()?.and_then(|settings| settings.bind),
         restarted: cluster.metadata.annotations.as_ref().and_then(|all| all.get(RESTARTED)).cloned(),
+        proxy: cluster.spec.local_proxy().map(|proxy| ProxySettings::of(&cluster.spec, &proxy)),
     })
 }
 
@@ -212,6 +214,9 @@ pub fn wanted(
     let mut spec = spec.clone();
     spec.config.insert(PASSWORD.to_owned(), password(launch)?);
     let mut access = cluster.access(None);
+    if launch.proxy.is_some() {
+        access.admit_proxies(proxy::SECRET.to_owned());
+    }
     access.secrets = secrets(layout, &access);
     Ok(Wanted {
         spec,

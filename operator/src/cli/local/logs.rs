@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::super::print;
 use super::Failure;
-use crate::provider::local::admit;
 use crate::provider::local::layout::{Layout, LayoutError};
+use crate::provider::local::{admit, proxy};
 
 /// How often to check a followed log for new lines.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -21,7 +21,7 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// Which log, and how much of it.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Name of the node, such as shop-0-1.
+    /// Name of the node, such as shop-0-1, or of the proxy, such as shop-proxy.
     node: Option<String>,
     /// Go on with what is written from now on.
     #[arg(short, long)]
@@ -36,13 +36,14 @@ pub struct Args {
 /// # Errors
 /// If there is none.
 pub async fn logs(layout: &Layout, args: &Args) -> Result<ExitCode, Failure> {
-    if admit::load(layout)?.is_none() {
-        return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
-    }
+    let (cluster, _) = admit::load(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+    let proxy = proxy::name(cluster.metadata.name.as_deref().unwrap_or_default());
     let path = match &args.node {
         None => layout.up_log(),
+        Some(name) if *name == proxy => layout.proxy_log(),
         Some(node) => {
-            let names = layout.node_names()?;
+            let mut names = layout.node_names()?;
+            names.extend(layout.proxy_log().exists().then_some(proxy));
             if !names.contains(node) {
                 return Err(format!("there is no node {node}; there are: {}", names.join(", ")).into());
             }

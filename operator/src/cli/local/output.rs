@@ -9,11 +9,11 @@ use tokio::sync::watch;
 use super::super::overview::overview;
 use super::super::screen::Screen;
 use super::processes::{ProcessRow, node_columns, processes};
-use crate::crd::{KvCluster, KvClusterStatus, State};
+use crate::crd::{KvCluster, KvClusterStatus, ProxyStatus, State};
 use crate::engine::{Event, Hook, Publisher, StatusUpdate, resource_status};
 use crate::provider::local::admit::now;
 use crate::provider::local::layout::{Layout, LayoutError, Settings, StatusFile};
-use crate::provider::local::node_name;
+use crate::provider::local::{node_name, proxy};
 use crate::quote::quoted_path;
 use crate::tls::{CA, ca_secret};
 
@@ -140,17 +140,28 @@ pub fn how_to_connect(
         Some(_) => " --tls".to_owned(),
         None => String::new(),
     };
-    // With several shards, clients must support Redis Cluster.
+    let proxy = cluster.status.as_ref().and_then(|status| status.proxy.as_ref());
+    let proxy =
+        proxy.map_or_else(String::new, |proxy| how_to_use_proxy(layout, proxy, &format!("{tls}{login}")));
+    // With several shards, clients must support Redis Cluster, or use the proxy.
     let plain =
         rows.first().filter(|_| cluster.spec.shards == 1 && rows.len() > 1).map_or_else(String::new, |row| {
-            format!(
-                "\nPrograms that know no cluster follow its master by Sentinel: port {}, name {name}",
-                row.sentinel_port
-            )
+            format!("\nClients of Sentinel follow its master: port {}, name {name}", row.sentinel_port)
         });
     let fleeting = loses_data(cluster).map_or_else(String::new, |text| format!("\n{text}"));
     format!(
-        "{name} {is}. Connect with: redis-cli -c -p {port}{tls}{login}\nNodes: {}{elsewhere}{plain}{fleeting}",
+        "{name} {is}. Connect with: redis-cli -c -p {port}{tls}{login}{proxy}\nNodes: {}{elsewhere}{plain}{fleeting}",
         nodes.join(" ")
     )
+}
+
+/// The line on how clients reach the proxy, or on why they cannot. `options` are those of redis-cli.
+fn how_to_use_proxy(layout: &Layout, status: &ProxyStatus, options: &str) -> String {
+    let port = status.address.rsplit(':').next().unwrap_or_default();
+    let problem = status.instances.iter().find_map(|proxy| proxy.problem.as_ref());
+    // A proxy that runs and is not ready yet lets requests wait.
+    match problem.filter(|_| proxy::recorded(layout).is_none()) {
+        None => format!("\nPrograms that know no cluster use the proxy: redis-cli -p {port}{options}"),
+        Some(problem) => format!("\nThere is no proxy on port {port}: {problem}"),
+    }
 }

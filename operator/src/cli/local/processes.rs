@@ -1,9 +1,9 @@
-//! The processes of a cluster's nodes.
+//! The processes of a cluster's nodes, and of its proxy.
 
 use super::super::overview::NodeColumns;
 use crate::provider::local::layout::Layout;
-use crate::provider::local::ports::Ports;
-use crate::provider::local::running;
+use crate::provider::local::ports::{Ports, ProxyPorts};
+use crate::provider::local::{proxy, running};
 
 /// A node's process, for `status -o json` and the table.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -19,6 +19,20 @@ pub struct ProcessRow {
     pub sentinel_port: u16,
     /// The node's folder.
     pub dir: String,
+}
+
+/// The proxy's process, for `status -o json` and the advice on how to connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct ProxyRow {
+    /// The process id.
+    pub pid: i32,
+    /// The port for clients.
+    pub port: u16,
+}
+
+/// The proxy's process, if it runs.
+pub fn proxy_process(layout: &Layout, base_port: u16) -> Option<ProxyRow> {
+    proxy::recorded(layout).map(|record| ProxyRow { pid: record.pid, port: ProxyPorts::of(base_port).client })
 }
 
 /// The processes of the nodes in these workloads, in order of their names.

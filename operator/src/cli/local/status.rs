@@ -10,15 +10,15 @@ use super::super::show::Format;
 use super::super::{note, print};
 use super::Failure;
 use super::output::all_processes;
-use super::processes::node_columns;
+use super::processes::{node_columns, proxy_process};
 use crate::crd::{KvCluster, KvClusterStatus};
 use crate::engine::dialer::Dialer;
-use crate::engine::{Identity, StatusUpdate, look_by, resource_status};
+use crate::engine::{Identity, StatusUpdate, look_at_proxies, look_by, resource_status};
 use crate::provider::Sighting;
 use crate::provider::local::layout::{Layout, LayoutError};
 use crate::provider::local::ports::DEFAULT_BASE;
 use crate::provider::local::tls;
-use crate::provider::local::{admit, sight_processes};
+use crate::provider::local::{admit, proxy, sight_processes};
 use crate::quote::quoted_path;
 
 /// Shows the cluster.
@@ -32,7 +32,8 @@ pub async fn status(layout: &Layout, format: Format, all: bool) -> Result<ExitCo
         Format::Table => print(&overview(&cluster, &node_columns(&rows), all, admit::now()).join("\n"))?,
         Format::Json | Format::Yaml => {
             let running: Vec<_> = rows.into_iter().filter(|row| row.pid.is_some()).collect();
-            format.print(&serde_json::json!({ "cluster": cluster, "processes": running }))?;
+            let proxy = proxy_process(layout, base_port);
+            format.print(&serde_json::json!({ "cluster": cluster, "processes": running, "proxy": proxy }))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -67,6 +68,14 @@ pub async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
         };
         let sighting = sight_processes(layout, &identity.uid.0, &identity.name, &settings);
         let dialer = Dialer::of(tls::state(layout, &identity.name)?.as_ref());
+        let mut proxy = None;
+        if cluster.spec.local_proxy().is_some() {
+            // Another user can read the status, and not the password.
+            let password = proxy::password(layout).ok().flatten().unwrap_or_default();
+            proxy = Some(
+                look_at_proxies(&proxy::sight(layout, &identity.name, base_port), &password, &dialer).await,
+            );
+        }
         let observed = look_by(dialer, &identity, &sighting).await;
         let plan = kv_core::plan::plan(&spec, &observed);
         let problem = not_running(layout, &sighting);
@@ -75,7 +84,8 @@ pub async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
         let failovers = layout.load_failovers()?;
         let before = written.as_ref().and_then(|file| file.status.target_shards);
         let shards = before.unwrap_or(spec.shards);
-        let update = StatusUpdate { generation, status, shards, failovers, moved: None, moves: Vec::new() };
+        let update =
+            StatusUpdate { generation, status, shards, failovers, moved: None, moves: Vec::new(), proxy };
         let before = written.as_ref().map(|file| &file.status);
         let mut status = resource_status(&cluster, before, &update, admit::now());
         if let Some(problem) = problem {

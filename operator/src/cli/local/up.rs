@@ -215,7 +215,7 @@ fn try_ports(layout: &Layout, cluster: &KvCluster, base: u16) -> Result<(), Fail
 
 fn event(incident: Incident) -> Event {
     Event {
-        shard: Some(incident.shard),
+        shard: incident.shard,
         warning: incident.warning,
         reason: incident.reason.into(),
         message: incident.message,

@@ -5,7 +5,7 @@ mod condition;
 mod nodes;
 mod round;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use self::round::Round;
 use super::jobs::{Done, Job};
 use super::{Engine, Wanted};
 use crate::provider::Provider;
-use crate::tls::{State, WantedTls, ca_secret, state_secret};
+use crate::tls::{State, Uptake, WantedTls, ca_secret, state_secret};
 
 /// How often the Secrets are read. They are not watched, since that takes the right to read all Secrets.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -33,6 +33,30 @@ struct Facts {
     wanted: Option<Box<WantedTls>>,
     hosts: BTreeSet<String>,
     nodes: Vec<Node>,
+    /// The digest that each proxy reports, by name; `None` for one without TLS.
+    proxies: BTreeMap<String, Option<String>>,
+}
+
+impl Facts {
+    /// The names of the proxies that use another state than that with this digest.
+    fn lagging_proxies<'a>(&'a self, digest: &'a str) -> impl Iterator<Item = &'a String> {
+        self.proxies
+            .iter()
+            .filter(move |(_, has)| has.as_ref().is_some_and(|has| has != digest))
+            .map(|(name, _)| name)
+    }
+
+    /// How many have the state with this digest. Proxies pin the certificates as nodes do, so a change waits for them, too.
+    fn uptake(&self, digest: &str) -> Uptake {
+        let of_proxies = if self.lagging_proxies(digest).next().is_some() {
+            Uptake::Partial
+        } else if self.proxies.values().any(Option::is_none) {
+            Uptake::Running
+        } else {
+            Uptake::All
+        };
+        nodes::uptake(&self.nodes, digest).min(of_proxies)
+    }
 }
 
 /// What the engine knows of the cluster's TLS.
@@ -112,8 +136,12 @@ impl<P: Provider + 'static> Engine<P> {
             self.tls.facts = None;
             return true;
         }
-        let facts =
-            Facts { wanted: wanted.tls.clone(), hosts: self.provider.hosts(), nodes: nodes::of(observed) };
+        let facts = Facts {
+            wanted: wanted.tls.clone(),
+            hosts: self.provider.hosts(),
+            nodes: nodes::of(observed),
+            proxies: self.proxies.tls_digests(),
+        };
         let is_due = Instant::now() >= self.tls.due();
         if is_due || self.tls.facts.as_ref() != Some(&facts) {
             let round = Round {
@@ -172,5 +200,21 @@ impl<P: Provider + 'static> Engine<P> {
                 };
                 seen.condition(self.tls.state.as_deref())
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_waits_for_a_proxy_with_older_certificates() {
+        for (has, expected) in
+            [(Some("new"), Uptake::Running), (None, Uptake::Running), (Some("old"), Uptake::Partial)]
+        {
+            let proxies = [("proxy".to_owned(), has.map(str::to_owned))].into();
+            let facts = Facts { wanted: None, hosts: BTreeSet::new(), nodes: Vec::new(), proxies };
+            assert_eq!(facts.uptake("new"), expected, "{has:?}");
+        }
     }
 }

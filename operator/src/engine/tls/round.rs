@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use kv_tls::{ClientCertificates, Mode, UserFrom};
 
 use super::Facts;
-use super::nodes::{self, AT_A_TIME, Handshakes};
+use super::nodes::{AT_A_TIME, Handshakes};
 use crate::crd::{self, Plaintext};
 use crate::provider::{Provider, SecretValues};
 use crate::tls::{self, BadSecret, Goal, Issued, Order, OwnCa, State, WantedTls};
@@ -59,7 +59,8 @@ impl<P: Provider> Round<P> {
             if self.is_due || self.state != before {
                 let digest = state.digest();
                 let lagging = self.facts.nodes.iter().filter(|node| node.lags(&digest));
-                let hurried: Vec<_> = lagging.map(|node| self.provider.hurry(&node.name)).collect();
+                let lagging = lagging.map(|node| &node.name).chain(self.facts.lagging_proxies(&digest));
+                let hurried: Vec<_> = lagging.map(|name| self.provider.hurry(name)).collect();
                 stream::iter(hurried).buffer_unordered(AT_A_TIME).collect::<()>().await;
             }
             handshakes = handshakes.renewed(&self.facts.nodes, &state).await;
@@ -129,7 +130,7 @@ impl<P: Provider> Round<P> {
             grace: wanted.as_ref().map_or(i64::from(u32::MAX), |wanted| wanted.grace()),
         };
         let mut next = match &state {
-            Some(state) => state.step(goal, nodes::uptake(&self.facts.nodes, &state.digest()), now),
+            Some(state) => state.step(goal, self.facts.uptake(&state.digest()), now),
             None => State::first(goal, self.at_once && wanted.is_some()),
         };
         next.own = own;

@@ -255,7 +255,8 @@ pub fn changes(
     };
     let (mut changes, mut refused) = (Vec::new(), Vec::new());
     let objects = cluster.objects(workloads, claims_of);
-    let closed = surplus_external(cluster, &objects, stores, &key);
+    let mut closed = surplus_external(cluster, &objects, stores, &key);
+    closed.extend(surplus_of_proxies(cluster, &objects, stores));
     for built in objects {
         let wanted = stamped(built.object.clone());
         let field = match stores.get(built.kind, &cluster.namespace, &built.name) {
@@ -330,6 +331,21 @@ fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &
         })
     };
     stores.services_of(key).iter().filter_map(deletion).collect()
+}
+
+/// The deletions of the proxies' objects that are no longer wanted. Their Secret stays: the operator may delete none, and its password
+/// opens nothing once the nodes have dropped the user.
+fn surplus_of_proxies(cluster: &Cluster, wanted: &[Built], stores: &Stores) -> Vec<Change> {
+    let name = names::proxy(&cluster.name);
+    let deletion = |kind: Kind| {
+        let live = stores.get(kind, &cluster.namespace, &name)?;
+        let meta: ObjectMeta = serde_json::from_value(live.get("metadata")?.clone()).ok()?;
+        let stays = wanted.iter().any(|built| built.kind == kind && built.name == name);
+        let goes = !stays && is_alive_and_own(cluster, &meta);
+        goes.then_some(Change::Delete { kind, name: name.clone(), uid: meta.uid? })
+    };
+    let kinds = [Kind::Service, Kind::Deployment, Kind::PodDisruptionBudget, Kind::NetworkPolicy];
+    kinds.into_iter().filter_map(deletion).collect()
 }
 
 fn is_alive_and_own(cluster: &Cluster, meta: &ObjectMeta) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! These modules are pure:
 //! - `build` makes the wanted objects, and `differ` compares them with the live ones.
-//! - `view` reads pods as nodes, and `external` their addresses outside the pods' network.
+//! - `view` reads pods as nodes, `proxies` as proxies, and `external` their addresses outside the pods' network.
 //! - `volumes` compares the sizes of volumes with the spec.
 //!
 //! These talk to the API server:
@@ -48,6 +48,7 @@ pub mod hidden;
 pub mod lease;
 pub mod machines;
 pub mod names;
+mod proxies;
 mod refused;
 pub mod retries;
 pub mod revisions;
@@ -291,8 +292,9 @@ impl KubernetesProvider {
             let memory = lock(&self.memory);
             (memory.passwords.clone(), memory.secrets.elapsed())
         };
-        // A Secret that was not needed before must exist before the StatefulSets name it.
-        let is_new = cluster.spec.password_secret().is_none() && known.auth.is_none();
+        // A Secret that was not needed before must exist before pods mount it.
+        let is_new = (cluster.spec.password_secret().is_none() && known.auth.is_none())
+            || (cluster.spec.proxy.is_some() && known.proxy.is_none());
         if (is_new || age >= SECRETS_PERIOD) && self.stands(cluster).await? {
             let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
             let found = secrets::ensure(&self.client, cluster, &sets, Some(&known)).await?;
@@ -351,6 +353,11 @@ impl Provider for KubernetesProvider {
         if let Some(exposure) = Exposure::of(&cluster, &self.stores) {
             exposure.add_to(&mut sighting, &hidden);
         }
+        proxies::add_to(&mut sighting, &cluster, &self.stores, Timestamp::now());
+        let advice = cluster.spec.proxy_advice();
+        sighting
+            .advice
+            .extend(advice.map(|message| Problem { reason: "ProxyNeedsPasswords".into(), message }));
         let advice = cluster.spec.memory_advice();
         sighting.advice.extend(advice.map(|message| Problem { reason: "MemoryLimitTooLow".into(), message }));
         let mut memory = lock(&self.memory);
@@ -438,6 +445,10 @@ impl Provider for KubernetesProvider {
 
     fn control_password(&self) -> Option<String> {
         Some(lock(&self.memory).passwords.control.clone())
+    }
+
+    fn proxy_password(&self) -> Option<String> {
+        lock(&self.memory).passwords.proxy.clone()
     }
 
     fn tenure(&self) -> Option<Arc<Tenure>> {

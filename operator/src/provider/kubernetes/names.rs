@@ -11,6 +11,21 @@ pub const FINALIZER: &str = "kvcluster.io/cleanup";
 /// Label: name of the KvCluster.
 pub const CLUSTER: &str = "kvcluster.io/cluster";
 
+/// Label on the pods of proxies, in place of [`CLUSTER`]: name of the KvCluster.
+pub const PROXY_OF: &str = "kvcluster.io/proxy-of";
+
+/// Label: the part of a cluster that an object belongs to.
+pub const COMPONENT: &str = "app.kubernetes.io/component";
+
+/// The component of proxies, and the name of their container.
+pub const PROXY: &str = "proxy";
+
+/// The program of proxies in their image.
+pub const PROXY_PROGRAM: &str = "/kv-proxy";
+
+/// Annotation on the pods of proxies: their configuration file.
+pub const PROXY_CONFIG: &str = "kvcluster.io/proxy-config";
+
 /// Label: index of the shard.
 pub const SHARD: &str = "kvcluster.io/shard";
 
@@ -137,6 +152,12 @@ pub fn behind_external<'a>(cluster: &str, service: &'a str) -> Option<&'a str> {
         .filter(|behind| *behind == cluster || node_of(cluster, behind).is_some())
 }
 
+/// Name of all objects of the proxies, and of the Secret with their password.
+#[must_use]
+pub fn proxy(cluster: &str) -> String {
+    format!("{cluster}-proxy")
+}
+
 /// Name of the ConfigMap.
 #[must_use]
 pub fn config(cluster: &str) -> String {
@@ -167,7 +188,7 @@ pub fn labels(cluster: &str, shard: Option<u16>) -> Value {
     let mut labels = json!({
         "app.kubernetes.io/name": "kvcluster",
         INSTANCE: cluster,
-        "app.kubernetes.io/component": "node",
+        COMPONENT: "node",
         "app.kubernetes.io/part-of": "kvcluster",
         "app.kubernetes.io/managed-by": MANAGER,
     });
@@ -199,6 +220,23 @@ pub fn selector(cluster: &str, shard: Option<u16>) -> Value {
         Some(shard) => json!({ CLUSTER: cluster, SHARD: shard.to_string() }),
         None => json!({ CLUSTER: cluster }),
     }
+}
+
+/// Labels that select the pods of a cluster's proxies.
+#[must_use]
+pub fn proxy_selector(cluster: &str) -> Value {
+    json!({ PROXY_OF: cluster })
+}
+
+/// Labels of the pods of a cluster's proxies. No selector of nodes matches them.
+#[must_use]
+pub fn proxy_labels(cluster: &str) -> Value {
+    let mut labels = labels(cluster, None);
+    merge(&mut labels, json!({ COMPONENT: PROXY, PROXY_OF: cluster }));
+    if let Value::Object(labels) = &mut labels {
+        labels.remove(CLUSTER);
+    }
+    labels
 }
 
 /// Adds the fields of one JSON object to another.

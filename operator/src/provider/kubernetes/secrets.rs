@@ -13,6 +13,7 @@ use super::apply::{ApplyError, foreign};
 use super::build::Cluster;
 use super::stores::unfolded;
 use super::{explain, names};
+use crate::crd::PROXY_PASSWORD_KEY;
 use crate::provider::{Login, SecretValues};
 
 /// Key of the control password in its Secret.
@@ -80,6 +81,8 @@ pub struct Passwords {
     pub control: String,
     /// Password of clients; `None` if the user provides the Secret.
     pub auth: Option<String>,
+    /// Password of the proxies; `None` without `spec.proxy`.
+    pub proxy: Option<String>,
 }
 
 /// Creates missing Secrets, and returns the passwords of all. A lost Secret gets the password in `known`. If that is
@@ -99,10 +102,16 @@ pub async fn ensure(
     } else {
         None
     };
+    let proxy = if cluster.spec.proxy.is_some() {
+        let known = known.and_then(|known| known.proxy.as_deref());
+        Some(ensure_one(client, cluster, names::proxy(&cluster.name), PROXY_PASSWORD_KEY, sets, known).await?)
+    } else {
+        None
+    };
     let known = known.map(|known| known.control.as_str());
     let control =
         ensure_one(client, cluster, names::control(&cluster.name), CONTROL_KEY, sets, known).await?;
-    Ok(Passwords { control, auth })
+    Ok(Passwords { control, auth, proxy })
 }
 
 /// The control password, if its Secret exists.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, future};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -28,6 +29,9 @@ use super::names;
 
 /// Namespace and name of a KvCluster.
 pub type Key = (String, String);
+
+/// How long an operator that starts waits for the list of Deployments.
+const LISTING: Duration = Duration::from_secs(2);
 
 /// Wakes the engine of a cluster when one of the cluster's objects changes.
 #[derive(Clone, Debug, Default)]
@@ -50,9 +54,9 @@ impl Wakers {
         wakers.values().for_each(|notify| notify.notify_one());
     }
 
-    fn wake(&self, object: &impl Resource) {
+    fn wake(&self, label: &str, object: &impl Resource) {
         let meta = object.meta();
-        let cluster = meta.labels.as_ref().and_then(|labels| labels.get(names::CLUSTER));
+        let cluster = meta.labels.as_ref().and_then(|labels| labels.get(label));
         if let (Some(namespace), Some(cluster)) = (&meta.namespace, cluster) {
             let wakers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(notify) = wakers.get(&(namespace.clone(), cluster.clone())) {
@@ -67,11 +71,13 @@ impl Wakers {
 pub struct Objects<K: Resource<DynamicType = ()> + 'static> {
     pub(crate) store: Store<K>,
     names: Arc<RwLock<Names>>,
+    /// The label that names the cluster.
+    label: &'static str,
 }
 
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Clone for Objects<K> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), names: Arc::clone(&self.names) }
+        Self { store: self.store.clone(), names: Arc::clone(&self.names), label: self.label }
     }
 }
 
@@ -84,9 +90,9 @@ struct Names {
 }
 
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
-    /// Wraps a store.
-    pub fn new(store: Store<K>) -> Self {
-        Self { store, names: Arc::default() }
+    /// Wraps a store whose objects name their cluster by this label.
+    pub fn new(store: Store<K>, label: &'static str) -> Self {
+        Self { store, names: Arc::default(), label }
     }
 
     /// Takes in an event. Must be called before the store takes it in, so that nothing is missing once the store is
@@ -94,9 +100,9 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
     pub fn note(&self, event: &Event<K>) {
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         match event {
-            Event::Apply(object) => add(&mut names.known, object),
+            Event::Apply(object) => add(&mut names.known, self.label, object),
             Event::Delete(object) => {
-                if let Some((key, name)) = place(object)
+                if let Some((key, name)) = place(self.label, object)
                     && let Some(known) = names.known.get_mut(&key)
                 {
                     known.remove(&name);
@@ -106,7 +112,7 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
                 }
             }
             Event::Init => names.listed.clear(),
-            Event::InitApply(object) => add(&mut names.listed, object),
+            Event::InitApply(object) => add(&mut names.listed, self.label, object),
             Event::InitDone => names.known = std::mem::take(&mut names.listed),
         }
     }
@@ -122,18 +128,18 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
     pub fn of(&self, key: &Key) -> Vec<Arc<K>> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         let objects = names.known.get(key).into_iter().flatten().filter_map(|name| self.get(&key.0, name));
-        objects.filter(|object| object.labels().get(names::CLUSTER) == Some(&key.1)).collect()
+        objects.filter(|object| object.labels().get(self.label) == Some(&key.1)).collect()
     }
 }
 
-fn place(object: &impl Resource) -> Option<(Key, String)> {
+fn place(label: &str, object: &impl Resource) -> Option<(Key, String)> {
     let meta = object.meta();
-    let cluster = meta.labels.as_ref()?.get(names::CLUSTER)?;
+    let cluster = meta.labels.as_ref()?.get(label)?;
     Some(((meta.namespace.clone()?, cluster.clone()), meta.name.clone()?))
 }
 
-fn add(names: &mut BTreeMap<Key, BTreeSet<String>>, object: &impl Resource) {
-    if let Some((key, name)) = place(object) {
+fn add(names: &mut BTreeMap<Key, BTreeSet<String>>, label: &str, object: &impl Resource) {
+    if let Some((key, name)) = place(label, object) {
         names.entry(key).or_default().insert(name);
     }
 }
@@ -141,8 +147,12 @@ fn add(names: &mut BTreeMap<Key, BTreeSet<String>>, object: &impl Resource) {
 /// All objects that carry the label of a cluster.
 #[derive(Clone)]
 pub struct Stores {
-    /// Pods.
+    /// Pods of nodes.
     pub pods: Objects<Pod>,
+    /// Pods of proxies.
+    pub proxies: Objects<Pod>,
+    /// Deployments of proxies.
+    pub deployments: Objects<Deployment>,
     /// StatefulSets.
     pub sets: Objects<StatefulSet>,
     /// Services.
@@ -163,13 +173,15 @@ impl Stores {
     /// Starts the watches, in one namespace or in all. They run until the set of tasks is dropped.
     pub fn start(client: &Client, namespace: Option<&str>, wakers: &Wakers, tasks: &mut JoinSet<()>) -> Self {
         Self {
-            pods: watch(client, namespace, wakers, tasks, trim_pod),
-            sets: watch(client, namespace, wakers, tasks, fold),
-            services: watch(client, namespace, wakers, tasks, |_| ()),
-            configs: watch(client, namespace, wakers, tasks, |_| ()),
-            budgets: watch(client, namespace, wakers, tasks, |_| ()),
-            policies: watch(client, namespace, wakers, tasks, |_| ()),
-            claims: watch(client, namespace, wakers, tasks, |_| ()),
+            pods: watch(names::CLUSTER, client, namespace, wakers, tasks, trim_pod),
+            sets: watch(names::CLUSTER, client, namespace, wakers, tasks, fold),
+            services: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
+            configs: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
+            budgets: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
+            policies: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
+            claims: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
+            proxies: watch(names::PROXY_OF, client, namespace, wakers, tasks, trim_pod),
+            deployments: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
             machines: Machines::watch(client, wakers, tasks),
         }
     }
@@ -180,7 +192,10 @@ impl Stores {
     /// If a watch has ended.
     pub async fn ready(&self) -> Result<(), WriterDropped> {
         self.machines.ready().await;
+        // The role in an older chart does not permit this watch, and clusters without proxies do not need it.
+        let _in_time = tokio::time::timeout(LISTING, self.deployments.store.wait_until_ready()).await.is_ok();
         futures::try_join!(
+            self.proxies.store.wait_until_ready(),
             self.pods.store.wait_until_ready(),
             self.sets.store.wait_until_ready(),
             self.services.store.wait_until_ready(),
@@ -201,6 +216,7 @@ impl Stores {
             Kind::StatefulSet => serde_json::to_value(unfolded(&*self.sets.get(namespace, name)?)).ok(),
             Kind::PodDisruptionBudget => json(&self.budgets, namespace, name),
             Kind::NetworkPolicy => json(&self.policies, namespace, name),
+            Kind::Deployment => json(&self.deployments, namespace, name),
         }
     }
 
@@ -261,6 +277,7 @@ impl Stores {
         versions.extend(versions_of(Kind::StatefulSet, &self.sets, key));
         versions.extend(versions_of(Kind::PodDisruptionBudget, &self.budgets, key));
         versions.extend(versions_of(Kind::NetworkPolicy, &self.policies, key));
+        versions.extend(versions_of(Kind::Deployment, &self.deployments, key));
         versions
     }
 }
@@ -351,6 +368,7 @@ pub(super) fn unfolded(set: &StatefulSet) -> StatefulSet {
 }
 
 fn watch<K>(
+    label: &'static str,
     client: &Client,
     namespace: Option<&str>,
     wakers: &Wakers,
@@ -372,9 +390,9 @@ where
         None => Api::all(client.clone()),
     };
     let (reader, writer): (Store<K>, Writer<K>) = reflector::store();
-    let objects = Objects::new(reader);
+    let objects = Objects::new(reader, label);
     let (wakers, known) = (wakers.clone(), objects.clone());
-    let events = watcher::watcher(api, watch_config().labels(names::CLUSTER))
+    let events = watcher::watcher(api, watch_config().labels(label))
         .default_backoff()
         .modify(move |object| {
             object.meta_mut().managed_fields = None;
@@ -390,7 +408,7 @@ where
             )
             .for_each(|event| {
                 if let Ok(Event::Apply(object) | Event::Delete(object) | Event::InitApply(object)) = event {
-                    wakers.wake(&object);
+                    wakers.wake(label, &object);
                 }
                 future::ready(())
             })

@@ -22,6 +22,7 @@ mod admission;
 mod deletion;
 mod evictions;
 mod outside;
+mod proxies;
 mod relabelling;
 mod services;
 mod votes;
@@ -100,8 +101,15 @@ pub(crate) fn store<K>(objects: &[Value]) -> stores::Objects<K>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Serialize + 'static,
 {
+    store_by(names::CLUSTER, objects)
+}
+
+fn store_by<K>(label: &'static str, objects: &[Value]) -> stores::Objects<K>
+where
+    K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Serialize + 'static,
+{
     let (reader, mut writer): (_, Writer<K>) = reflector::store();
-    let known = stores::Objects::new(reader);
+    let known = stores::Objects::new(reader, label);
     for object in objects {
         let event = Event::Apply(serde_json::from_value(object.clone()).unwrap());
         known.note(&event);
@@ -126,6 +134,8 @@ pub(crate) fn provider(server: &Server, sets: &[Value], pods: &[Value]) -> Kuber
     let stores = Stores {
         pods: store::<Pod>(pods),
         sets: store::<StatefulSet>(sets),
+        proxies: store(&[]),
+        deployments: store(&[]),
         services: store(&[]),
         configs: store(&[]),
         budgets: store(&[]),
@@ -133,7 +143,7 @@ pub(crate) fn provider(server: &Server, sets: &[Value], pods: &[Value]) -> Kuber
         claims: store(&[]),
         machines: machines::Machines::default(),
     };
-    let passwords = Passwords { control: "c".into(), auth: Some("a".into()) };
+    let passwords = Passwords { control: "c".into(), auth: Some("a".into()), proxy: None };
     KubernetesProvider::new(server.client.clone(), stores, Arc::default(), cluster, passwords)
 }
 

@@ -142,7 +142,8 @@ impl TlsProvider for KubernetesProvider {
         let mut hosts = self.external_hosts();
         let nodes = names::hostname(name, namespace, "*");
         hosts.extend([format!("{nodes}.{domain}"), nodes]);
-        for service in [name.clone(), names::master(name), names::readonly(name), names::nodes(name)] {
+        let services = [name.clone(), names::master(name), names::readonly(name), names::nodes(name)];
+        for service in services.into_iter().chain(cluster.spec.proxy.as_ref().map(|_| names::proxy(name))) {
             let long = format!("{service}.{namespace}");
             hosts.extend([format!("{long}.svc.{domain}"), format!("{long}.svc"), long, service]);
         }

@@ -137,7 +137,7 @@ fn is_sidecar_down(pod: &Pod) -> bool {
     lists.flatten().flatten().any(|container| container.name != "node" && !container.ready)
 }
 
-fn ready_condition(status: &PodStatus) -> Option<&PodCondition> {
+pub(super) fn ready_condition(status: &PodStatus) -> Option<&PodCondition> {
     status.conditions.iter().flatten().find(|condition| condition.type_ == "Ready")
 }
 
@@ -193,7 +193,7 @@ fn is_given_up(pod: &Pod) -> bool {
     conditions.into_iter().any(|condition| condition.reason.as_deref() == Some("DeletionByPodGC"))
 }
 
-fn presence(pod: &Pod, container: Option<&ContainerStatus>) -> Presence {
+pub(super) fn presence(pod: &Pod, container: Option<&ContainerStatus>) -> Presence {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let state = container.and_then(|container| container.state.as_ref());
     let ended = state.is_some_and(|state| state.terminated.is_some());

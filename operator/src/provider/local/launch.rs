@@ -9,6 +9,7 @@ use kv_core::directive::is_fixed;
 
 use super::layout::Layout;
 use super::ports::Ports;
+use crate::provider::proxy::ProxySettings;
 
 /// Annotation on a KvCluster: when a user last asked for a restart of all nodes.
 pub const RESTARTED: &str = "kvcluster.io/restarted";
@@ -34,6 +35,8 @@ pub struct Launch {
     pub bind: Option<IpAddr>,
     /// When a user last asked for a restart of all nodes.
     pub restarted: Option<String>,
+    /// The settings of the proxy; `None` if the cluster is to have none.
+    pub proxy: Option<ProxySettings>,
 }
 
 /// The program `kv-node` could not be found.

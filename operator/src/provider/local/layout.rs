@@ -11,6 +11,7 @@
 //! | `secrets/NAME/password` | the password that `spec.auth.secretRef` or `spec.source.secretRef` names, from the user or from a Secret in the file of the KvCluster |
 //! | `secrets/NAME/username` | the user that `spec.source.secretRef` names |
 //! | `secrets/NAME/ca.crt`, `tls.crt`, `tls.key` | the certificates that `spec.source.tls.secretRef` names |
+//! | `secrets/_proxy/password` | the generated password of the proxy |
 //! | `lock` | locked by the running `up`, with its process id |
 //! | `edit.lock` | locked while a process edits `cluster.yaml` |
 //! | `up.log` | the output of a detached `up` |
@@ -18,6 +19,7 @@
 //! | `nodes/NAME/node.log` | the node's log; `node.log.old` has its older part |
 //! | `nodes/NAME/index` | the node's number, which determines its ports |
 //! | `nodes/NAME/process.json` | the record of the node's process |
+//! | `proxy/` | the proxy's `config.json`, its `proxy.log`, and `process.json` with the record of its process |
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -258,7 +260,8 @@ impl Layout {
             self.edit_lock(),
         ];
         let broken = |path: PathBuf| move |source| LayoutError::Write { path, source };
-        for (path, removed) in std::iter::once(self.nodes())
+        for (path, removed) in [self.nodes(), self.proxy()]
+            .into_iter()
             .map(|path| (path.clone(), fs::remove_dir_all(path)))
             .chain(files.into_iter().map(|path| (path.clone(), fs::remove_file(path))))
         {
@@ -320,6 +323,30 @@ impl Layout {
     #[must_use]
     pub fn process(&self, name: &str) -> PathBuf {
         self.node(name).join("process.json")
+    }
+
+    /// The folder of the proxy.
+    #[must_use]
+    pub fn proxy(&self) -> PathBuf {
+        self.dir.join("proxy")
+    }
+
+    /// The configuration of the proxy.
+    #[must_use]
+    pub fn proxy_config(&self) -> PathBuf {
+        self.proxy().join("config.json")
+    }
+
+    /// The proxy's log.
+    #[must_use]
+    pub fn proxy_log(&self) -> PathBuf {
+        self.proxy().join("proxy.log")
+    }
+
+    /// The file with the record of the proxy's process.
+    #[must_use]
+    pub fn proxy_process(&self) -> PathBuf {
+        self.proxy().join("process.json")
     }
 
     /// Names of the nodes that have a folder, in order.

@@ -23,6 +23,7 @@ pub mod launch;
 pub mod layout;
 pub mod ports;
 pub mod process;
+pub mod proxy;
 pub mod secrets;
 mod supervisor;
 pub mod tls;
@@ -35,6 +36,7 @@ use launch::Launch;
 use layout::{Layout, LayoutError, Seat, Settings};
 use ports::{PortError, Ports};
 use process::{Process, Record};
+use proxy::Keeper;
 pub use supervisor::{Incident, stop_at_once};
 use supervisor::{Order, State, Supervisor};
 
@@ -129,6 +131,8 @@ struct Inner {
     settings: Settings,
     nodes: BTreeMap<String, Node>,
     votes: BTreeMap<u16, Vote>,
+    /// The keeper of the proxy; `None` before the first nodes.
+    proxy: Option<Keeper>,
 }
 
 /// The processes of one cluster. The provider writes to the cluster's folder, so the caller must have locked it.
@@ -165,7 +169,12 @@ impl LocalProvider {
             retain: watch::Sender::new(retain),
             wake,
             incidents,
-            inner: Mutex::new(Inner { settings: settings.clone(), nodes: BTreeMap::new(), votes }),
+            inner: Mutex::new(Inner {
+                settings: settings.clone(),
+                nodes: BTreeMap::new(),
+                votes,
+                proxy: None,
+            }),
         };
         provider.check_ports(&settings.workloads)?;
         let mut inner = provider.inner();
@@ -175,6 +184,7 @@ impl LocalProvider {
         for workload in &settings.workloads {
             provider.start_missing(&mut inner, *workload)?;
         }
+        provider.keep_proxy(&mut inner);
         drop(inner);
         Ok(provider)
     }
@@ -209,8 +219,12 @@ impl LocalProvider {
         self.launch.borrow().clone()
     }
 
-    /// Stops all nodes at once and waits until their processes have ended.
+    /// Stops the proxy, then all nodes at once, and waits until their processes have ended.
     pub async fn stop(&self) {
+        let proxy = self.inner().proxy.take();
+        if let Some(proxy) = proxy {
+            proxy.stop().await;
+        }
         let nodes = std::mem::take(&mut self.inner().nodes);
         for node in nodes.values() {
             node.order.send_replace(Order::Stop);
@@ -244,6 +258,15 @@ impl LocalProvider {
             }
         }
         Ok(started)
+    }
+
+    /// Starts the keeper of the proxy with the first nodes. By then their ports are known, and their certificates exist.
+    fn keep_proxy(&self, inner: &mut Inner) {
+        if inner.proxy.is_none() && !inner.nodes.is_empty() {
+            let (base, launch) = (inner.settings.base_port, self.launch.subscribe());
+            inner.proxy =
+                Some(Keeper::start(&self.name, &self.layout, base, launch, &self.wake, &self.incidents));
+        }
     }
 
     /// Starts the supervisor of a node.
@@ -319,6 +342,7 @@ impl Provider for LocalProvider {
         let workloads = inner.settings.workloads.clone();
         let mut sighting = Sighting { workloads, votes, ..Sighting::default() };
         let launch = self.launch();
+        sighting.proxies = inner.proxy.as_ref().filter(|_| launch.proxy.is_some()).map(Keeper::sight);
         for (name, node) in &inner.nodes {
             let state = node.state();
             let mut seen = sighted(name, node.seat, node.ports, &state);
@@ -338,6 +362,11 @@ impl Provider for LocalProvider {
                 Applied { failures: vec![error], retry: Some(Instant::now() + RETRY), ..Applied::default() }
             }
         }
+    }
+
+    fn proxy_password(&self) -> Option<String> {
+        // The keeper reports a password that cannot be read.
+        proxy::password(&self.layout).ok().flatten()
     }
 
     async fn vote(&self, shard: u16, vote: Vote) -> Result<(), LocalError> {
@@ -419,6 +448,7 @@ impl LocalProvider {
         for workload in wanted {
             changes.extend(self.start_missing(&mut inner, *workload)?);
         }
+        self.keep_proxy(&mut inner);
         Ok(changes)
     }
 }
@@ -448,17 +478,25 @@ pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Set
 }
 
 /// Stops all processes of a folder, without a supervisor. The caller must have locked the folder. Returns how many
-/// there were.
+/// nodes there were.
 ///
 /// # Errors
 /// If the folder cannot be read.
 pub async fn stop_processes(layout: &Layout, uid: &str) -> Result<usize, LayoutError> {
+    stop_proxy(layout).await;
     let names = layout.node_names()?;
     let running: Vec<_> =
         names.iter().filter_map(|name| Process::adopt(running(layout, uid, name)?)).collect();
     let count = running.len();
     futures::future::join_all(running.into_iter().map(supervisor::stop_at_once)).await;
     Ok(count)
+}
+
+/// Stops the proxy of a folder, without a keeper, even if the folder was deleted.
+pub async fn stop_proxy(layout: &Layout) {
+    if let Some(process) = proxy::running(layout).and_then(Process::adopt) {
+        supervisor::stop_at_once(process).await;
+    }
 }
 
 /// Whether a process was started from the present spec. Records of older versions do not say.
@@ -505,10 +543,10 @@ pub fn running(layout: &Layout, uid: &str, node: &str) -> Option<Record> {
     let data = layout.data(node);
     let recorded: Option<Record> = read_json(&layout.process(node)).ok().flatten();
     // A copied folder has the record of the original's process. A folder that was moved has a record with the old path.
-    let own = |record: &Record| record.dir().is_some_and(|dir| same_folder(&dir, &data) || !dir.exists());
+    let own = |record: &Record| record.dir().is_some_and(|dir| same_file(&dir, &data) || !dir.exists());
     let recorded = recorded.filter(|record| record.runs() && own(record));
     recorded
-        .or_else(|| Record::all(uid).find(|record| record.dir().is_some_and(|dir| same_folder(&dir, &data))))
+        .or_else(|| Record::all(uid).find(|record| record.dir().is_some_and(|dir| same_file(&dir, &data))))
 }
 
 /// Checks that no node of the same cluster runs in another folder, of which this one is a copy, or the reverse. The
@@ -518,7 +556,7 @@ pub fn running(layout: &Layout, uid: &str, node: &str) -> Option<Record> {
 /// If such a node runs.
 pub fn check_original(layout: &Layout, uid: &str) -> Result<(), LocalError> {
     let names = layout.node_names()?;
-    let own = |dir: &Path| !dir.exists() || names.iter().any(|name| same_folder(dir, &layout.data(name)));
+    let own = |dir: &Path| !dir.exists() || names.iter().any(|name| same_file(dir, &layout.data(name)));
     let mut strangers = Record::all(uid).filter_map(|record| Some((record.dir()?, record.pid)));
     match strangers.find(|(dir, _)| !own(dir)) {
         Some((other, pid)) => Err(LocalError::Copy { dir: layout.dir().to_owned(), other, pid }),
@@ -544,7 +582,7 @@ pub fn control_password(layout: &Layout, uid: &str) -> Result<String, LocalError
     Ok(layout.make_control_password()?)
 }
 
-fn same_folder(one: &Path, other: &Path) -> bool {
+fn same_file(one: &Path, other: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
     one == other || identity(one).is_some_and(|id| identity(other) == Some(id))
 }

@@ -16,6 +16,9 @@ pub const HEALTH_OFFSET: u16 = 1500;
 /// How far the port of the Sentinel protocol lies above the data port.
 pub const SENTINEL_OFFSET: u16 = 3000;
 
+/// How far the port of the proxy lies above the base port: beyond the ports that nodes listen on.
+pub const PROXY_OFFSET: u16 = SENTINEL_OFFSET + HEALTH_OFFSET;
+
 /// The ports of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
@@ -82,17 +85,45 @@ impl Ports {
     /// # Errors
     /// The first port that cannot be used.
     pub fn check_free(self) -> Result<(), PortError> {
-        for port in [self.data, self.health, self.sentinel] {
-            match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                    return Err(PortError::InUse { port });
-                }
-                Err(source) => return Err(PortError::Unusable { port, source }),
-            }
-        }
-        Ok(())
+        check_free(&[self.data, self.health, self.sentinel])
     }
+}
+
+/// The ports of the proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProxyPorts {
+    /// Port of clients.
+    pub client: u16,
+    /// Port of health and metrics over HTTP.
+    pub health: u16,
+}
+
+impl ProxyPorts {
+    /// The ports for a base port. They exist whenever the first node's do.
+    #[must_use]
+    pub const fn of(base: u16) -> Self {
+        let client = base.saturating_add(PROXY_OFFSET);
+        Self { client, health: client.saturating_add(1) }
+    }
+
+    /// Checks that no other process uses these ports.
+    ///
+    /// # Errors
+    /// The first port that cannot be used.
+    pub fn check_free(self) -> Result<(), PortError> {
+        check_free(&[self.client, self.health])
+    }
+}
+
+fn check_free(ports: &[u16]) -> Result<(), PortError> {
+    for &port in ports {
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(PortError::InUse { port }),
+            Err(source) => return Err(PortError::Unusable { port, source }),
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

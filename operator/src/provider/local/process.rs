@@ -73,6 +73,13 @@ impl Record {
         arguments(self.pid).is_some_and(|args| args.iter().any(|arg| arg == "--kv-tls-file"))
     }
 
+    /// Whether the command line has exactly these arguments after the program.
+    #[must_use]
+    pub fn has_arguments(&self, wanted: &[&str]) -> bool {
+        let args = arguments(self.pid).unwrap_or_default();
+        args.iter().skip(1).filter(|arg| !arg.is_empty()).eq(wanted.iter())
+    }
+
     /// Whether this process still runs.
     #[must_use]
     pub fn runs(&self) -> bool {

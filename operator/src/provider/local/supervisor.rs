@@ -27,10 +27,10 @@ const INSIST: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// The length of a node's log, in bytes, from which it is shortened.
-const LOG_MAX: u64 = 64 << 20;
+pub(super) const LOG_MAX: u64 = 64 << 20;
 
 /// How often the length of the log is checked.
-const LOG_LOOK: Duration = Duration::from_secs(60);
+pub(super) const LOG_LOOK: Duration = Duration::from_secs(60);
 
 /// After a node has run for this long, its earlier ends are no longer reported as a problem.
 const STEADY: Duration = Duration::from_secs(3);
@@ -62,8 +62,8 @@ pub struct State {
 /// An event about a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incident {
-    /// Index of the node's shard.
-    pub shard: u16,
+    /// Index of the node's shard; `None` for the proxy.
+    pub shard: Option<u16>,
     /// Whether something is wrong.
     pub warning: bool,
     /// The reason for programs, one word in CamelCase.
@@ -223,12 +223,12 @@ impl Supervisor {
 
     fn tell(&self, warning: bool, reason: &'static str, message: String) {
         // The receiver is gone when `up` ends.
-        let _ = self.incidents.send(Incident { shard: self.shard, warning, reason, message });
+        let _ = self.incidents.send(Incident { shard: Some(self.shard), warning, reason, message });
     }
 }
 
 /// How a process ended, and the last line of its log, which says why.
-fn last_words(how: &str, log: &Path) -> String {
+pub(super) fn last_words(how: &str, log: &Path) -> String {
     const TAIL: i64 = 4096;
     const SHOWN: usize = 300;
     let tail = || {
@@ -251,7 +251,7 @@ fn last_words(how: &str, log: &Path) -> String {
     }
 }
 
-async fn ordered_off(order: &mut watch::Receiver<Order>) {
+pub(super) async fn ordered_off(order: &mut watch::Receiver<Order>) {
     // If the sender is gone, nobody wants the node any more.
     let _ = order.wait_for(|order| *order != Order::Run).await;
 }
@@ -263,7 +263,7 @@ pub async fn stop_at_once(mut process: Process) {
 }
 
 /// Stops a process. Repeats the signal if the whole cluster stops, and kills the process if it takes too long.
-async fn stop(process: &mut Process, order: &mut watch::Receiver<Order>) -> String {
+pub(super) async fn stop(process: &mut Process, order: &mut watch::Receiver<Order>) -> String {
     let deadline = sleep(PATIENCE);
     tokio::pin!(deadline);
     process.signal(Signal::TERM);

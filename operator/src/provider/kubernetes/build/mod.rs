@@ -5,14 +5,15 @@
 
 use k8s_openapi::api::core::v1::ServiceSpec;
 use kv_core::plan::Workload;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::names;
-use crate::crd::{KvClusterSpec, ServiceTemplate, Volume};
+use crate::crd::{KvClusterSpec, NetworkPolicy, ServiceTemplate, Volume};
 
 mod external;
 mod merge;
 mod pod;
+mod proxy;
 #[cfg(test)]
 mod tests;
 
@@ -51,6 +52,8 @@ pub enum Kind {
     PodDisruptionBudget,
     /// Who may connect to the nodes.
     NetworkPolicy,
+    /// The proxies.
+    Deployment,
 }
 
 impl Kind {
@@ -59,7 +62,7 @@ impl Kind {
     pub const fn api_version(self) -> &'static str {
         match self {
             Self::ConfigMap | Self::Service => "v1",
-            Self::StatefulSet => "apps/v1",
+            Self::StatefulSet | Self::Deployment => "apps/v1",
             Self::PodDisruptionBudget => "policy/v1",
             Self::NetworkPolicy => "networking.k8s.io/v1",
         }
@@ -74,6 +77,7 @@ impl Kind {
             Self::StatefulSet => "StatefulSet",
             Self::PodDisruptionBudget => "PodDisruptionBudget",
             Self::NetworkPolicy => "NetworkPolicy",
+            Self::Deployment => "Deployment",
         }
     }
 }
@@ -143,6 +147,7 @@ impl Cluster {
             objects.push(self.stateful_set(*workload, claims(workload.shard)));
             objects.push(self.disruption_budget(workload.shard));
         }
+        objects.extend(self.proxy_objects());
         objects
     }
 
@@ -237,34 +242,18 @@ impl Cluster {
         self.service(names::nodes(&self.name), extra, None)
     }
 
-    /// Lets in the nodes, the operators and the clients. The operator that takes care of the cluster can change, so its
-    /// namespace does not matter.
+    /// Lets in the nodes, the operators, the proxies and the clients.
     fn network_policy(&self) -> Option<Built> {
         let wished = self.spec.network_policy.as_ref()?;
-        let port = |port: u16| json!({ "port": port, "protocol": "TCP" });
-        let nodes = json!({ "podSelector": { "matchLabels": names::selector(&self.name, None) } });
-        let operators = json!({
-            "namespaceSelector": {},
-            "podSelector": { "matchLabels": { "app.kubernetes.io/name": names::MANAGER } },
-        });
-        let mut ingress = vec![json!({ "from": [nodes, operators], "ports": [port(names::CLIENT_PORT)] })];
-        let clients =
-            wished.clients.as_ref().map_or_else(|| json!([{ "podSelector": {} }]), |peers| json!(peers));
-        // A rule without peers would let in everybody.
-        if clients != json!([]) {
-            let ports = [port(names::CLIENT_PORT), port(names::SENTINEL_PORT)];
-            ingress.push(json!({ "from": clients, "ports": ports }));
-        }
-        let mut open = vec![(&wished.metrics, json!([port(names::HEALTH_PORT)]))];
+        let pods = |labels: Value| json!({ "podSelector": { "matchLabels": labels } });
+        let mut own = vec![pods(names::selector(&self.name, None)), operators()];
+        own.extend(self.spec.proxy.as_ref().map(|_| pods(names::proxy_selector(&self.name))));
+        let mut ingress = vec![json!({ "from": own, "ports": [tcp(names::CLIENT_PORT)] })];
+        ingress.extend(client_rule(wished, &json!([tcp(names::CLIENT_PORT), tcp(names::SENTINEL_PORT)])));
+        ingress.extend(open_rule(wished.metrics.as_deref(), &json!([tcp(names::HEALTH_PORT)])));
         if self.spec.external().is_some() {
-            open.push((&wished.external, json!(names::EXTERNAL_PORTS.map(|external| port(external.number)))));
-        }
-        for (peers, ports) in open {
-            match peers {
-                None => ingress.push(json!({ "ports": ports })),
-                Some(peers) if peers.is_empty() => {}
-                Some(peers) => ingress.push(json!({ "from": peers, "ports": ports })),
-            }
+            let ports = json!(names::EXTERNAL_PORTS.map(|external| tcp(external.number)));
+            ingress.extend(open_rule(wished.external.as_deref(), &ports));
         }
         let spec = json!({
             "podSelector": { "matchLabels": names::selector(&self.name, None) },
@@ -337,11 +326,44 @@ impl Cluster {
 
 /// The ports of a Service, which lead to the container's ports of these names.
 fn service_ports([data, sentinel]: [&str; 2]) -> Value {
+    json!([
+        service_port("client", names::CLIENT_PORT, data),
+        service_port("sentinel", names::SENTINEL_PORT, sentinel)
+    ])
+}
+
+fn service_port(name: &str, port: u16, target: &str) -> Value {
     // Service meshes guess the protocol of a port without `appProtocol`.
-    let port = |name: &str, port: u16, target: &str| {
-        json!({
-            "name": name, "port": port, "protocol": "TCP", "appProtocol": "tcp", "targetPort": target,
-        })
-    };
-    json!([port("client", names::CLIENT_PORT, data), port("sentinel", names::SENTINEL_PORT, sentinel)])
+    json!({ "name": name, "port": port, "protocol": "TCP", "appProtocol": "tcp", "targetPort": target })
+}
+
+/// A port in a NetworkPolicy.
+fn tcp(port: u16) -> Value {
+    json!({ "port": port, "protocol": "TCP" })
+}
+
+/// The operators as a peer in a NetworkPolicy. The one that takes care of the cluster can change, so its namespace does not matter.
+fn operators() -> Value {
+    json!({
+        "namespaceSelector": {},
+        "podSelector": { "matchLabels": { "app.kubernetes.io/name": names::MANAGER } },
+    })
+}
+
+/// The rule that opens ports to clients, by default to all pods of the namespace.
+fn client_rule(wished: &NetworkPolicy, ports: &Value) -> Option<Value> {
+    match &wished.clients {
+        None => Some(json!({ "from": [{ "podSelector": {} }], "ports": ports })),
+        Some(peers) => open_rule(Some(peers), ports),
+    }
+}
+
+/// The rule that opens ports to these peers, or without a list to everybody. An empty list gets no rule, since a rule without peers
+/// would let in everybody.
+fn open_rule(peers: Option<&[Map<String, Value>]>, ports: &Value) -> Option<Value> {
+    match peers {
+        None => Some(json!({ "ports": ports })),
+        Some([]) => None,
+        Some(peers) => Some(json!({ "from": peers, "ports": ports })),
+    }
 }

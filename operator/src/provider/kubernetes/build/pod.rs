@@ -15,9 +15,9 @@ use crate::provider::kubernetes::names;
 use crate::tls;
 
 /// The file with the certificates, within the volume of the configuration.
-const TLS_FILE: &str = "tls/node.json";
+pub(super) const TLS_FILE: &str = "tls/node.json";
 
-/// User and group that nodes run as.
+/// User and group that nodes and proxies run as.
 const USER: i64 = 65532;
 
 /// Requests of a node if the spec has none. Without any request, a pod is the first to be killed on a full machine, and
@@ -44,14 +44,7 @@ impl Cluster {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "terminationGracePeriodSeconds": STOP_GRACE.as_secs(),
-            "securityContext": {
-                "runAsNonRoot": true,
-                "runAsUser": USER,
-                "runAsGroup": USER,
-                "fsGroup": USER,
-                "fsGroupChangePolicy": "OnRootMismatch",
-                "seccompProfile": { "type": "RuntimeDefault" },
-            },
+            "securityContext": pod_security(),
             "affinity": { "podAntiAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [{
                     "weight": 100,
@@ -68,12 +61,7 @@ impl Cluster {
             "containers": [self.container(shard)],
             "volumes": self.volumes(),
         });
-        if let Some(scheduling) = &self.spec.scheduling {
-            names::merge(&mut spec, json!(scheduling));
-        }
-        if !self.spec.image_pull_secrets.is_empty() {
-            names::merge(&mut spec, json!({ "imagePullSecrets": self.spec.image_pull_secrets }));
-        }
+        self.place(&mut spec);
         let mut metadata =
             json!({ "labels": names::labels(&self.name, Some(shard)), "annotations": annotations });
         if let Some(template) = &self.spec.pod_template {
@@ -120,31 +108,40 @@ impl Cluster {
                 "timeoutSeconds": 5,
                 "failureThreshold": 4,
             },
-            "securityContext": {
-                "allowPrivilegeEscalation": false,
-                "readOnlyRootFilesystem": true,
-                "runAsNonRoot": true,
-                "capabilities": { "drop": ["ALL"] },
-                "seccompProfile": { "type": "RuntimeDefault" },
-            },
+            "securityContext": container_security(),
             "volumeMounts": [
                 { "name": "data", "mountPath": "/data" },
                 { "name": "config", "mountPath": "/etc/kv", "readOnly": true },
             ],
         });
-        if let Some(resources) = self.resources() {
+        if let Some(resources) = self.resources(self.spec.resources.as_ref().map(|given| json!(given))) {
             names::merge(&mut container, json!({ "resources": resources }));
         }
         self.open_external_ports(&mut container, shard);
         container
     }
 
-    fn resources(&self) -> Option<Value> {
-        let given = self.spec.resources.as_ref();
-        let says_nothing = given.is_none_or(|given| given.requests.is_empty() && given.limits.is_empty())
-            && !self.is_limited;
+    /// The resources of a container for which the spec has these.
+    pub(super) fn resources(&self, given: Option<Value>) -> Option<Value> {
+        let says_nothing = given.as_ref().is_none_or(|given| *given == json!({})) && !self.is_limited;
         let least = || json!({ "requests": LEAST.into_iter().collect::<BTreeMap<_, _>>() });
-        if says_nothing { Some(least()) } else { given.map(|given| json!(given)) }
+        if says_nothing { Some(least()) } else { given }
+    }
+
+    /// Adds to the spec of a pod which machines it may run on, and how they get its image.
+    pub(super) fn place(&self, spec: &mut Value) {
+        if let Some(scheduling) = &self.spec.scheduling {
+            names::merge(spec, json!(scheduling));
+        }
+        if !self.spec.image_pull_secrets.is_empty() {
+            names::merge(spec, json!({ "imagePullSecrets": self.spec.image_pull_secrets }));
+        }
+    }
+
+    /// The source of the file with the certificates in a projected volume; `None` without TLS.
+    pub(super) fn tls_source(&self) -> Option<Value> {
+        let items = json!([{ "key": tls::BUNDLE, "path": TLS_FILE }]);
+        self.has_tls.then(|| json!({ "secret": { "name": tls::state_secret(&self.name), "items": items } }))
     }
 
     fn arguments(&self, shard: u16) -> Vec<String> {
@@ -191,10 +188,8 @@ impl Cluster {
                 ],
             },
         });
-        if let Some(Value::Array(sources)) = config.pointer_mut("/projected/sources").filter(|_| self.has_tls)
-        {
-            let items = json!([{ "key": tls::BUNDLE, "path": TLS_FILE }]);
-            sources.push(json!({ "secret": { "name": tls::state_secret(&self.name), "items": items } }));
+        if let Some(Value::Array(sources)) = config.pointer_mut("/projected/sources") {
+            sources.extend(self.tls_source());
         }
         if self.volume().is_some() {
             json!([config])
@@ -204,11 +199,34 @@ impl Cluster {
     }
 }
 
+/// The security context of a pod.
+pub(super) fn pod_security() -> Value {
+    json!({
+        "runAsNonRoot": true,
+        "runAsUser": USER,
+        "runAsGroup": USER,
+        "fsGroup": USER,
+        "fsGroupChangePolicy": "OnRootMismatch",
+        "seccompProfile": { "type": "RuntimeDefault" },
+    })
+}
+
+/// The security context of a container.
+pub(super) fn container_security() -> Value {
+    json!({
+        "allowPrivilegeEscalation": false,
+        "readOnlyRootFilesystem": true,
+        "runAsNonRoot": true,
+        "capabilities": { "drop": ["ALL"] },
+        "seccompProfile": { "type": "RuntimeDefault" },
+    })
+}
+
 fn field(name: &str, path: &str) -> Value {
     json!({ "name": name, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": path } } })
 }
 
-fn spread(key: &str, labels: &Value) -> Value {
+pub(super) fn spread(key: &str, labels: &Value) -> Value {
     json!({
         "maxSkew": 1,
         "topologyKey": key,

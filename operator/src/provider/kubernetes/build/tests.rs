@@ -1,4 +1,4 @@
-use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PodSpec, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -71,6 +71,41 @@ const EXTERNAL: (&str, &str) = (
      networkPolicy: {external: [{ipBlock: {cidr: 192.0.2.0/24}}]}}",
 );
 
+const PROXY: (&str, &str) = (
+    "proxy",
+    "{shards: 1, proxy: {replicas: 3, reads: {from: Nearest, maxStaleness: 500ms}, image: 'kv:3', resources: {limits: {memory: 64Mi}}, \
+     service: {metadata: {annotations: {example.com/name: shop}}, spec: {type: LoadBalancer}}}, networkPolicy: {}, \
+     imagePullSecrets: [{name: registry}], scheduling: {nodeSelector: {disk: fast}}, podTemplate: {metadata: {labels: {team: a}}, \
+     spec: {serviceAccountName: kv, containers: [{name: agent, image: 'agent:1'}], affinity: {nodeAffinity: {\
+     requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: Exists}]}]}}}}}}",
+);
+
+#[test]
+fn proxies_change_nothing_about_the_nodes_and_are_never_taken_for_them() {
+    let (without, with) = (objects("{shards: 1}"), objects("{shards: 1, proxy: {}}"));
+    let pod = |kind| &with.iter().find(|built| built.kind == kind).unwrap().object["spec"]["template"];
+    for built in with.iter().filter(|built| built.kind != Kind::ConfigMap) {
+        let is_of_proxies = built.name == "shop-proxy";
+        assert_eq!(without.contains(built), !is_of_proxies, "{:?} {}", built.kind, built.name);
+        let other = pod(if is_of_proxies { Kind::StatefulSet } else { Kind::Deployment });
+        let selector = &built.object["spec"]["selector"];
+        let mut selector = selector.get("matchLabels").unwrap_or(selector).as_object().unwrap().iter();
+        assert!(selector.any(|(name, value)| other["metadata"]["labels"][name] != *value), "{}", built.name);
+    }
+}
+
+#[test]
+fn proxies_get_the_certificates_of_the_nodes_and_not_the_password_of_the_operator() {
+    let cluster = Cluster { has_tls: true, ..cluster("{shards: 1, tls: {}, proxy: {}}") };
+    let built = cluster.proxy_objects().into_iter().find(|built| built.kind == Kind::Deployment).unwrap();
+    let pod = &built.object["spec"]["template"];
+    let sources = pod["spec"]["volumes"][0]["projected"]["sources"].as_array().unwrap();
+    let secrets: Vec<_> = sources.iter().filter_map(|source| source["secret"]["name"].as_str()).collect();
+    assert_eq!(secrets, ["shop-proxy", "shop-tls-state"]);
+    let config = pod["metadata"]["annotations"][names::PROXY_CONFIG].as_str().unwrap();
+    assert!(config.contains(r#""tls":{"bundleFile":"/etc/kv/tls/node.json"}"#), "{config}");
+}
+
 #[test]
 fn each_shard_has_its_own_ports_of_the_machines() {
     let objects = objects("{shards: 2, service: {external: {type: HostPort, firstPort: 7000}}}");
@@ -86,7 +121,7 @@ fn each_shard_has_its_own_ports_of_the_machines() {
 fn objects_are_as_reviewed() {
     let folder =
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/provider/kubernetes/build/testdata");
-    for (name, spec) in SPECS.into_iter().chain([EXTERNAL, PLATFORM]) {
+    for (name, spec) in SPECS.into_iter().chain([EXTERNAL, PLATFORM, PROXY]) {
         let text: String = objects(spec)
             .iter()
             .map(|built| format!("---\n{}", serde_saphyr::to_string(&built.object).unwrap()))
@@ -105,13 +140,14 @@ fn every_field_is_one_that_the_api_knows() {
         let typed: K = serde_json::from_value(object.clone()).unwrap();
         assert_eq!(serde_json::to_value(typed).unwrap(), *object);
     }
-    for built in SPECS.iter().chain([&EXTERNAL, &PLATFORM]).flat_map(|(_, spec)| objects(spec)) {
+    for built in SPECS.iter().chain([&EXTERNAL, &PLATFORM, &PROXY]).flat_map(|(_, spec)| objects(spec)) {
         match built.kind {
             Kind::ConfigMap => same::<ConfigMap>(&built.object),
             Kind::Service => same::<Service>(&built.object),
             Kind::StatefulSet => same::<StatefulSet>(&built.object),
             Kind::PodDisruptionBudget => same::<PodDisruptionBudget>(&built.object),
             Kind::NetworkPolicy => same::<NetworkPolicy>(&built.object),
+            Kind::Deployment => same::<Deployment>(&built.object),
         }
     }
 }
@@ -119,8 +155,11 @@ fn every_field_is_one_that_the_api_knows() {
 /// The rules of the Pod Security level *restricted*.
 #[test]
 fn pods_are_restricted() {
-    for built in
-        SPECS.iter().flat_map(|(_, spec)| objects(spec)).filter(|built| built.kind == Kind::StatefulSet)
+    for built in SPECS
+        .iter()
+        .chain([&("", "{shards: 1, proxy: {}}")])
+        .flat_map(|(_, spec)| objects(spec))
+        .filter(|built| matches!(built.kind, Kind::StatefulSet | Kind::Deployment))
     {
         let pod = built.object.pointer("/spec/template/spec").unwrap();
         let pod: PodSpec = serde_json::from_value(pod.clone()).unwrap();

@@ -1,0 +1,141 @@
+//! The proxies of a cluster: they get each new map, and the status shows what they say of themselves.
+//!
+//! Each proxy has a task of its own (`attendant`). A pass only leaves the newest map for these tasks, and reads what they heard last. So
+//! a proxy that hangs delays nothing.
+
+mod attendant;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kv_core::plan::{ClusterStatus, ConditionKind, Plan, Presence};
+use tokio::sync::{Notify, watch};
+
+use self::attendant::{Attendant, Heard, News};
+use super::dialer::Dialer;
+use crate::crd::{ProxyInstance, ProxyStatus};
+use crate::provider::{SightedNode, SightedProxies, SightedProxy};
+
+/// What the engine knows of the proxies.
+pub(super) struct Proxies {
+    /// What the provider showed last; `None` for a cluster without proxies.
+    seen: Option<SightedProxies>,
+    attendants: BTreeMap<String, Attendant>,
+    /// The passwords that proxies may have, the newest first. A changed Secret takes a while to reach the pods.
+    passwords: Vec<String>,
+    news: watch::Sender<Option<Arc<News>>>,
+    wake: Arc<Notify>,
+}
+
+impl Proxies {
+    pub fn new(wake: Arc<Notify>) -> Self {
+        let news = watch::Sender::new(None);
+        Self { seen: None, attendants: BTreeMap::new(), passwords: Vec::new(), news, wake }
+    }
+
+    /// Gives each proxy that runs an attendant, and ends those of the others.
+    pub fn follow(&mut self, seen: Option<SightedProxies>, password: Option<String>, dialer: &Dialer) {
+        if let Some(password) = password.filter(|password| self.passwords.first() != Some(password)) {
+            self.passwords.truncate(1);
+            self.passwords.insert(0, password);
+            self.attendants.clear();
+        }
+        let mut before = std::mem::take(&mut self.attendants);
+        let instances = seen.iter().flat_map(|seen| &seen.instances);
+        // A proxy that is leaving still serves its clients, and needs the map for them.
+        for proxy in instances.filter(|proxy| matches!(proxy.presence, Presence::Running | Presence::Leaving))
+        {
+            let known = before.remove(&proxy.name).filter(|attendant| attendant.is_for(proxy));
+            let new = || {
+                let client = attendant::client(proxy, self.passwords.clone(), dialer)?;
+                Some(Attendant::start(proxy, client, self.news.subscribe(), Arc::clone(&self.wake)))
+            };
+            self.attendants.extend(known.or_else(new).map(|attendant| (proxy.name.clone(), attendant)));
+        }
+        self.seen = seen;
+    }
+
+    /// Leaves the map and the zones of the nodes for the attendants, if either has changed.
+    pub fn tell(&self, plan: &Plan, nodes: &[SightedNode]) {
+        if self.attendants.is_empty() || plan.map.shards.is_empty() {
+            return;
+        }
+        let zones = nodes.iter().filter_map(|node| Some((node.name.clone(), node.zone.clone()?))).collect();
+        let is_told = |news: &Arc<News>| news.digest == plan.map_digest && news.zones == zones;
+        if self.news.borrow().as_ref().is_some_and(is_told) {
+            return;
+        }
+        if let Ok(map) = serde_json::to_vec(&plan.map) {
+            let news = News { digest: plan.map_digest.clone(), map: map.into(), zones };
+            self.news.send_replace(Some(Arc::new(news)));
+        }
+    }
+
+    fn heard(&self, proxy: &SightedProxy) -> Option<Heard> {
+        self.attendants.get(&proxy.name)?.heard()
+    }
+
+    /// The digest of the TLS that each proxy uses, by name; `None` for a proxy without TLS. Proxies that are leaving or silent are
+    /// left out, since no change of TLS can wait for them.
+    pub fn tls_digests(&self) -> BTreeMap<String, Option<String>> {
+        let instances = self.seen.iter().flat_map(|seen| &seen.instances);
+        let running = instances.filter(|proxy| proxy.presence == Presence::Running);
+        running.filter_map(|proxy| Some((proxy.name.clone(), self.heard(proxy)?.ok()?.tls_digest))).collect()
+    }
+
+    /// The proxies for the status; `None` for a cluster without any.
+    pub fn status(&self) -> Option<ProxyStatus> {
+        let seen = self.seen.as_ref()?;
+        Some(status(seen, seen.instances.iter().map(|proxy| instance(proxy, self.heard(proxy))).collect()))
+    }
+
+    /// Adds to the conditions what the provider says of the proxies, unless the nodes give them the same value already.
+    pub fn judge(&self, status: &mut ClusterStatus) {
+        let Some(seen) = &self.seen else { return };
+        for condition in &mut status.conditions {
+            let (reason, message) = match (condition.kind, condition.status) {
+                (ConditionKind::Ready, true) => ("NoProxyReady", &seen.outage),
+                (ConditionKind::Progressing, false) => ("UpdatingProxies", &seen.rollout),
+                _ => continue,
+            };
+            if let Some(message) = message {
+                condition.status = !condition.status;
+                (condition.reason, condition.message) = (reason.to_owned(), message.clone());
+            }
+        }
+    }
+}
+
+/// Asks each proxy once, without an engine, and returns the status.
+pub async fn look_at_proxies(seen: &SightedProxies, password: &str, dialer: &Dialer) -> ProxyStatus {
+    let mut instances = Vec::new();
+    for proxy in &seen.instances {
+        let client = attendant::client(proxy, vec![password.to_owned()], dialer);
+        let heard = match client.filter(|_| proxy.presence == Presence::Running) {
+            Some(client) => Some(attendant::ask(&client).await),
+            None => None,
+        };
+        instances.push(instance(proxy, heard));
+    }
+    status(seen, instances)
+}
+
+fn status(seen: &SightedProxies, instances: Vec<ProxyInstance>) -> ProxyStatus {
+    let ready = instances.iter().filter(|instance| instance.ready).count();
+    ProxyStatus { address: seen.address.clone(), ready: format!("{ready}/{}", seen.wanted), instances }
+}
+
+fn instance(proxy: &SightedProxy, heard: Option<Heard>) -> ProxyInstance {
+    let clients = heard.as_ref().and_then(|heard| heard.as_ref().ok()).map(|info| info.clients);
+    let problem = match (proxy.presence, heard) {
+        (Presence::Leaving, _) => Some("it stops".to_owned()),
+        (Presence::Running, Some(Ok(info))) => info.not_ready,
+        _ if proxy.problem.is_some() => proxy.problem.clone(),
+        (Presence::Running, Some(Err(error))) => Some(error.to_string()),
+        (Presence::Exited, _) => Some("it does not run".to_owned()),
+        _ => Some("it starts".to_owned()),
+    };
+    ProxyInstance { name: proxy.name.clone(), ready: problem.is_none(), clients, problem }
+}

@@ -1,0 +1,193 @@
+//! The objects of `spec.proxy`.
+//!
+//! The pods lack the label of the cluster, by which Services, budgets and watches select the nodes. Their configuration is an annotation,
+//! which each pod mounts as a file: a change of it rolls out, and a pod that restarts meanwhile still finds its own.
+
+use std::path::Path;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::PodSpec;
+use serde_json::{Map, Value, json};
+
+use super::pod::{TLS_FILE, container_security, pod_security, spread};
+use super::{Built, Cluster, Kind, client_rule, merge, open_rule, operators, service_port, tcp};
+use crate::crd::{PROXY_PASSWORD_KEY, Proxy};
+use crate::provider::kubernetes::names;
+use crate::provider::proxy::{ProxyPlace, ProxySettings};
+
+/// The folder of everything that a proxy reads, and the files within it.
+const FOLDER: &str = "/etc/kv";
+const CONFIG_FILE: &str = "proxy.json";
+const PASSWORD_FILE: &str = "login/password";
+
+/// How long a proxy takes new clients after SIGTERM. Machines take a moment to learn that it has left the Service.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// How much longer than the longest wait of a request a proxy may take to close its clients, or stay ready without a master.
+const MARGIN: Duration = Duration::from_secs(10);
+
+/// How long a proxy may take to end after it has closed its clients.
+const EXIT: Duration = Duration::from_secs(5);
+
+/// The fields of `spec.podTemplate.spec` that hold for proxies, too: where pods may run, and as whom.
+const SHARED: [&str; 11] = [
+    "dnsConfig",
+    "dnsPolicy",
+    "hostAliases",
+    "imagePullSecrets",
+    "nodeSelector",
+    "priorityClassName",
+    "runtimeClassName",
+    "schedulerName",
+    "securityContext",
+    "serviceAccountName",
+    "tolerations",
+];
+
+impl Cluster {
+    /// The objects of the proxies, in the order in which they are created; none without `spec.proxy`.
+    pub(super) fn proxy_objects(&self) -> Vec<Built> {
+        let Some(proxy) = &self.spec.proxy else { return Vec::new() };
+        let (name, selector) = (names::proxy(&self.name), names::proxy_selector(&self.name));
+        let object = |kind, spec: Value| self.finish(kind, name.clone(), None, json!({ "spec": spec }));
+        let service =
+            json!({ "selector": selector, "ports": [service_port("client", names::CLIENT_PORT, "client")] });
+        let mut objects = vec![self.service(name.clone(), service, proxy.service.as_ref())];
+        objects.extend(self.proxy_policy().map(|spec| object(Kind::NetworkPolicy, spec)));
+        let deployment = json!({
+            "replicas": proxy.replicas,
+            "revisionHistoryLimit": 2,
+            "selector": { "matchLabels": selector },
+            "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxUnavailable": 0, "maxSurge": "25%" } },
+            "template": self.proxy_template(proxy),
+        });
+        let budget = json!({
+            "maxUnavailable": 1,
+            "selector": { "matchLabels": selector },
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",
+        });
+        objects.extend([object(Kind::Deployment, deployment), object(Kind::PodDisruptionBudget, budget)]);
+        for labels in objects.iter_mut().filter_map(|built| built.object.pointer_mut("/metadata/labels")) {
+            names::merge(labels, json!({ names::COMPONENT: names::PROXY }));
+        }
+        objects
+    }
+
+    /// Lets in the operators, and those who may be clients of the nodes or read their metrics.
+    fn proxy_policy(&self) -> Option<Value> {
+        let wished = self.spec.network_policy.as_ref()?;
+        let ports = json!([tcp(names::CLIENT_PORT)]);
+        let mut ingress = vec![json!({ "from": [operators()], "ports": ports })];
+        ingress.extend(client_rule(wished, &ports));
+        ingress.extend(open_rule(wished.metrics.as_deref(), &json!([tcp(names::HEALTH_PORT)])));
+        Some(json!({
+            "podSelector": { "matchLabels": names::proxy_selector(&self.name) },
+            "policyTypes": ["Ingress"],
+            "ingress": ingress,
+        }))
+    }
+
+    fn proxy_template(&self, proxy: &Proxy) -> Value {
+        let settings = ProxySettings::of(&self.spec, proxy);
+        let patience = settings.max_wait + MARGIN;
+        let spread = |key: &str| {
+            let mut constraint = spread(key, &names::proxy_selector(&self.name));
+            // Pods that an update is about to remove would push their successors onto the other machines.
+            names::merge(&mut constraint, json!({ "matchLabelKeys": ["pod-template-hash"] }));
+            constraint
+        };
+        let mut spec = json!({
+            "automountServiceAccountToken": false,
+            "enableServiceLinks": false,
+            "terminationGracePeriodSeconds": (LINGER + patience + EXIT).as_secs(),
+            "securityContext": pod_security(),
+            "topologySpreadConstraints": [spread("kubernetes.io/hostname"), spread("topology.kubernetes.io/zone")],
+            "containers": [self.proxy_container(proxy, patience)],
+            "volumes": [self.proxy_volume()],
+        });
+        self.place(&mut spec);
+        let annotations = json!({ names::PROXY_CONFIG: self.proxy_config(&settings, patience) });
+        let mut metadata = json!({ "labels": names::proxy_labels(&self.name), "annotations": annotations });
+        if let Some(template) = &self.spec.pod_template {
+            merge::describe(&mut metadata, &template.metadata);
+            spec = merge::merged::<PodSpec>(spec, &shared(&template.spec));
+        }
+        json!({ "metadata": metadata, "spec": spec })
+    }
+
+    fn proxy_config(&self, settings: &ProxySettings, drain: Duration) -> String {
+        // A leading `-` makes an address optional: the pod may have no IPv6.
+        let everywhere = |port: u16| vec![format!("0.0.0.0:{port}"), format!("-[::]:{port}")];
+        let [password_file, tls_file] = [PASSWORD_FILE, TLS_FILE].map(|file| Path::new(FOLDER).join(file));
+        settings.config(&ProxyPlace {
+            listen: everywhere(names::CLIENT_PORT),
+            health_listen: everywhere(names::HEALTH_PORT),
+            nodes: vec![format!(
+                "{}.{}.svc:{}",
+                names::nodes(&self.name),
+                self.namespace,
+                names::CLIENT_PORT
+            )],
+            password_file: &password_file,
+            tls_file: self.has_tls.then_some(&tls_file),
+            linger: LINGER,
+            drain,
+        })
+    }
+
+    fn proxy_container(&self, proxy: &Proxy, patience: Duration) -> Value {
+        let mut container = json!({
+            "name": names::PROXY,
+            "image": proxy.image.as_ref().unwrap_or(&self.image),
+            "imagePullPolicy": "IfNotPresent",
+            "command": [names::PROXY_PROGRAM],
+            "args": ["--config", format!("{FOLDER}/{CONFIG_FILE}")],
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+            "ports": [
+                { "name": "client", "containerPort": names::CLIENT_PORT, "protocol": "TCP" },
+                { "name": "metrics", "containerPort": names::HEALTH_PORT, "protocol": "TCP" },
+            ],
+            // All proxies miss a master at the same time, so they must stay in the Service for longer than a failover takes.
+            "readinessProbe": {
+                "httpGet": { "path": "/readyz", "port": "metrics" },
+                "periodSeconds": 1,
+                "timeoutSeconds": 1,
+                "failureThreshold": patience.as_secs(),
+            },
+            "livenessProbe": {
+                "httpGet": { "path": "/livez", "port": "metrics" },
+                "periodSeconds": 5,
+                "timeoutSeconds": 5,
+                "failureThreshold": 3,
+            },
+            "securityContext": container_security(),
+            "volumeMounts": [{ "name": "config", "mountPath": FOLDER, "readOnly": true }],
+        });
+        if let Some(resources) = self.resources(proxy.resources.as_ref().map(|given| json!(given))) {
+            names::merge(&mut container, json!({ "resources": resources }));
+        }
+        container
+    }
+
+    fn proxy_volume(&self) -> Value {
+        let annotation = format!("metadata.annotations['{}']", names::PROXY_CONFIG);
+        let config =
+            json!({ "path": CONFIG_FILE, "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } });
+        let password = json!({ "key": PROXY_PASSWORD_KEY, "path": PASSWORD_FILE });
+        let mut sources = vec![
+            json!({ "downwardAPI": { "items": [config] } }),
+            json!({ "secret": { "name": names::proxy(&self.name), "items": [password] } }),
+        ];
+        sources.extend(self.tls_source());
+        json!({ "name": "config", "projected": { "defaultMode": 0o440, "sources": sources } })
+    }
+}
+
+/// The part of `spec.podTemplate.spec` that holds for proxies, too. Affinities to pods are about the nodes.
+fn shared(spec: &Map<String, Value>) -> Map<String, Value> {
+    let mut shared = spec.clone();
+    shared.retain(|name, _| SHARED.contains(&name.as_str()));
+    let machines = spec.get("affinity").and_then(|affinity| affinity.get("nodeAffinity"));
+    shared.extend(machines.map(|machines| ("affinity".to_owned(), json!({ "nodeAffinity": machines }))));
+    shared
+}

@@ -1,0 +1,704 @@
+---
+apiVersion: v1
+data:
+  node.conf: |
+    # Written by kv-operator; changes belong into spec.config of the KvCluster.
+    appendonly no
+    save ""
+kind: ConfigMap
+metadata:
+  annotations:
+    kvcluster.io/valid-spec: "{\"shards\":1,\"replicasPerShard\":1,\"replication\":{\"topology\":{\"type\":\"Star\"},\"acknowledge\":{\"mode\":\"Async\",\"timeout\":\"1s\"}},\"failover\":{\"downAfter\":\"2s\",\"onIsolation\":\"RefuseWrites\",\"onQuorumLoss\":\"Abort\",\"failback\":\"Never\",\"failbackAfter\":\"1m\",\"gameDays\":\"Forbidden\"},\"rebalance\":{\"strategy\":\"Slots\",\"batchSlots\":1024,\"maxConcurrentMoves\":1,\"stabilizationWindow\":\"0s\",\"paused\":false,\"singleServerClients\":\"Protect\"},\"imagePullSecrets\":[{\"name\":\"registry\"}],\"scheduling\":{\"nodeSelector\":{\"disk\":\"fast\"}},\"podTemplate\":{\"metadata\":{\"labels\":{\"team\":\"a\"}},\"spec\":{\"affinity\":{\"nodeAffinity\":{\"requiredDuringSchedulingIgnoredDuringExecution\":{\"nodeSelectorTerms\":[{\"matchExpressions\":[{\"key\":\"pool\",\"operator\":\"Exists\"}]}]}}},\"containers\":[{\"image\":\"agent:1\",\"name\":\"agent\"}],\"serviceAccountName\":\"kv\"}},\"proxy\":{\"replicas\":3,\"reads\":{\"from\":\"Nearest\",\"maxStaleness\":\"500ms\",\"ownWrites\":true},\"image\":\"kv:3\",\"resources\":{\"limits\":{\"memory\":\"64Mi\"}},\"service\":{\"metadata\":{\"annotations\":{\"example.com/name\":\"shop\"}},\"spec\":{\"type\":\"LoadBalancer\"}}},\"networkPolicy\":{}}"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-config
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ports:
+  - appProtocol: tcp
+    name: client
+    port: 6379
+    protocol: TCP
+    targetPort: client
+  - appProtocol: tcp
+    name: sentinel
+    port: 26379
+    protocol: TCP
+    targetPort: sentinel
+  selector:
+    kvcluster.io/cluster: shop
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-master
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ports:
+  - appProtocol: tcp
+    name: client
+    port: 6379
+    protocol: TCP
+    targetPort: client
+  - appProtocol: tcp
+    name: sentinel
+    port: 26379
+    protocol: TCP
+    targetPort: sentinel
+  selector:
+    kvcluster.io/cluster: shop
+    kvcluster.io/role: master
+    kvcluster.io/shard: "0"
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-readonly
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ports:
+  - appProtocol: tcp
+    name: client
+    port: 6379
+    protocol: TCP
+    targetPort: client
+  - appProtocol: tcp
+    name: sentinel
+    port: 26379
+    protocol: TCP
+    targetPort: sentinel
+  selector:
+    kvcluster.io/cluster: shop
+    kvcluster.io/role: replica
+    kvcluster.io/shard: "0"
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-nodes
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  clusterIP: None
+  ports:
+  - appProtocol: tcp
+    name: client
+    port: 6379
+    protocol: TCP
+    targetPort: client
+  - appProtocol: tcp
+    name: sentinel
+    port: 26379
+    protocol: TCP
+    targetPort: sentinel
+  publishNotReadyAddresses: true
+  selector:
+    kvcluster.io/cluster: shop
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ingress:
+  - from:
+    - podSelector:
+        matchLabels:
+          kvcluster.io/cluster: shop
+    - namespaceSelector: {}
+      podSelector:
+        matchLabels:
+          app.kubernetes.io/name: kv-operator
+    - podSelector:
+        matchLabels:
+          kvcluster.io/proxy-of: shop
+    ports:
+    - port: 6379
+      protocol: TCP
+  - from:
+    - podSelector: {}
+    ports:
+    - port: 6379
+      protocol: TCP
+    - port: 26379
+      protocol: TCP
+  - ports:
+    - port: 9121
+      protocol: TCP
+  podSelector:
+    matchLabels:
+      kvcluster.io/cluster: shop
+  policyTypes:
+  - Ingress
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+    kvcluster.io/shard: "0"
+  name: shop-0
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  podManagementPolicy: Parallel
+  replicas: 2
+  revisionHistoryLimit: 2
+  selector:
+    matchLabels:
+      kvcluster.io/cluster: shop
+      kvcluster.io/shard: "0"
+  serviceName: shop-nodes
+  template:
+    metadata:
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: data
+        kubectl.kubernetes.io/default-container: node
+      labels:
+        app.kubernetes.io/component: node
+        app.kubernetes.io/instance: shop
+        app.kubernetes.io/managed-by: kv-operator
+        app.kubernetes.io/name: kvcluster
+        app.kubernetes.io/part-of: kvcluster
+        kvcluster.io/cluster: shop
+        kvcluster.io/shard: "0"
+        team: a
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: pool
+                operator: Exists
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  kvcluster.io/cluster: shop
+                  kvcluster.io/shard: "0"
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      automountServiceAccountToken: false
+      containers:
+      - args:
+        - /etc/kv/node.conf
+        - --port
+        - "6379"
+        - --bind
+        - "* -::*"
+        - --dir
+        - /data
+        - --cluster-enabled
+        - "yes"
+        - --cluster-announce-ip
+        - $(POD_IP)
+        - --cluster-announce-hostname
+        - $(POD_NAME).shop-nodes.market.svc
+        - --cluster-announce-bus-port
+        - "16379"
+        - --kv-cluster-uid
+        - 8c5c3ef0-0000-4000-8000-000000000001
+        - --kv-shard
+        - "0"
+        - --kv-node-name
+        - $(POD_NAME)
+        - --kv-control-password-file
+        - /etc/kv/control/control-password
+        - --kv-password-file
+        - /etc/kv/auth/password
+        - --kv-health-port
+        - "9121"
+        - --sentinel-port
+        - "26379"
+        command:
+        - /kv-node
+        env:
+        - name: POD_NAME
+          valueFrom:
+            fieldRef:
+              apiVersion: v1
+              fieldPath: metadata.name
+        - name: POD_IP
+          valueFrom:
+            fieldRef:
+              apiVersion: v1
+              fieldPath: status.podIP
+        image: kvcluster/node:1
+        imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 4
+          httpGet:
+            path: /livez
+            port: metrics
+          periodSeconds: 10
+          timeoutSeconds: 5
+        name: node
+        ports:
+        - containerPort: 6379
+          name: client
+          protocol: TCP
+        - containerPort: 26379
+          name: sentinel
+          protocol: TCP
+        - containerPort: 9121
+          name: metrics
+          protocol: TCP
+        readinessProbe:
+          failureThreshold: 2
+          httpGet:
+            path: /readyz
+            port: metrics
+          periodSeconds: 1
+          timeoutSeconds: 1
+        resources:
+          requests:
+            cpu: 10m
+            memory: 32Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsNonRoot: true
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /data
+          name: data
+        - mountPath: /etc/kv
+          name: config
+          readOnly: true
+      - image: agent:1
+        name: agent
+      enableServiceLinks: false
+      imagePullSecrets:
+      - name: registry
+      nodeSelector:
+        disk: fast
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: kv
+      terminationGracePeriodSeconds: 30
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels:
+            kvcluster.io/cluster: shop
+            kvcluster.io/shard: "0"
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: ScheduleAnyway
+      - labelSelector:
+          matchLabels:
+            kvcluster.io/cluster: shop
+            kvcluster.io/shard: "0"
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
+      volumes:
+      - name: config
+        projected:
+          defaultMode: 288
+          sources:
+          - configMap:
+              items:
+              - key: node.conf
+                path: node.conf
+              name: shop-config
+          - secret:
+              items:
+              - key: control-password
+                path: control/control-password
+              name: shop-control
+          - secret:
+              items:
+              - key: password
+                path: auth/password
+              name: shop-auth
+      - emptyDir: {}
+        name: data
+  updateStrategy:
+    type: OnDelete
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+    kvcluster.io/shard: "0"
+  name: shop-0
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      kvcluster.io/cluster: shop
+      kvcluster.io/shard: "0"
+---
+apiVersion: v1
+kind: Service
+metadata:
+  annotations:
+    example.com/name: shop
+  labels:
+    app.kubernetes.io/component: proxy
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-proxy
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ports:
+  - appProtocol: tcp
+    name: client
+    port: 6379
+    protocol: TCP
+    targetPort: client
+  selector:
+    kvcluster.io/proxy-of: shop
+  type: LoadBalancer
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/component: proxy
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-proxy
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  ingress:
+  - from:
+    - namespaceSelector: {}
+      podSelector:
+        matchLabels:
+          app.kubernetes.io/name: kv-operator
+    ports:
+    - port: 6379
+      protocol: TCP
+  - from:
+    - podSelector: {}
+    ports:
+    - port: 6379
+      protocol: TCP
+  - ports:
+    - port: 9121
+      protocol: TCP
+  podSelector:
+    matchLabels:
+      kvcluster.io/proxy-of: shop
+  policyTypes:
+  - Ingress
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/component: proxy
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-proxy
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  replicas: 3
+  revisionHistoryLimit: 2
+  selector:
+    matchLabels:
+      kvcluster.io/proxy-of: shop
+  strategy:
+    rollingUpdate:
+      maxSurge: 25%
+      maxUnavailable: 0
+    type: RollingUpdate
+  template:
+    metadata:
+      annotations:
+        kvcluster.io/proxy-config: "{\"drainTimeout\":\"20000ms\",\"healthListen\":[\"0.0.0.0:9121\",\"-[::]:9121\"],\"linger\":\"5000ms\",\"listen\":[\"0.0.0.0:6379\",\"-[::]:6379\"],\"login\":{\"passwordFile\":\"/etc/kv/login/password\",\"user\":\"kv-proxy\"},\"maxWait\":\"10000ms\",\"nodes\":[\"shop-nodes.market.svc:6379\"],\"protectedMode\":true,\"reads\":{\"from\":\"Nearest\",\"maxStaleness\":\"500ms\",\"ownWrites\":true}}"
+      labels:
+        app.kubernetes.io/component: proxy
+        app.kubernetes.io/instance: shop
+        app.kubernetes.io/managed-by: kv-operator
+        app.kubernetes.io/name: kvcluster
+        app.kubernetes.io/part-of: kvcluster
+        kvcluster.io/proxy-of: shop
+        team: a
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: pool
+                operator: Exists
+      automountServiceAccountToken: false
+      containers:
+      - args:
+        - --config
+        - /etc/kv/proxy.json
+        command:
+        - /kv-proxy
+        image: kv:3
+        imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 3
+          httpGet:
+            path: /livez
+            port: metrics
+          periodSeconds: 5
+          timeoutSeconds: 5
+        name: proxy
+        ports:
+        - containerPort: 6379
+          name: client
+          protocol: TCP
+        - containerPort: 9121
+          name: metrics
+          protocol: TCP
+        readinessProbe:
+          failureThreshold: 20
+          httpGet:
+            path: /readyz
+            port: metrics
+          periodSeconds: 1
+          timeoutSeconds: 1
+        resources:
+          limits:
+            memory: 64Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsNonRoot: true
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /etc/kv
+          name: config
+          readOnly: true
+      enableServiceLinks: false
+      imagePullSecrets:
+      - name: registry
+      nodeSelector:
+        disk: fast
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: kv
+      terminationGracePeriodSeconds: 30
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels:
+            kvcluster.io/proxy-of: shop
+        matchLabelKeys:
+        - pod-template-hash
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: ScheduleAnyway
+      - labelSelector:
+          matchLabels:
+            kvcluster.io/proxy-of: shop
+        matchLabelKeys:
+        - pod-template-hash
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
+      volumes:
+      - name: config
+        projected:
+          defaultMode: 288
+          sources:
+          - downwardAPI:
+              items:
+              - fieldRef:
+                  apiVersion: v1
+                  fieldPath: metadata.annotations['kvcluster.io/proxy-config']
+                path: proxy.json
+          - secret:
+              items:
+              - key: password
+                path: login/password
+              name: shop-proxy
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  labels:
+    app.kubernetes.io/component: proxy
+    app.kubernetes.io/instance: shop
+    app.kubernetes.io/managed-by: kv-operator
+    app.kubernetes.io/name: kvcluster
+    app.kubernetes.io/part-of: kvcluster
+    kvcluster.io/cluster: shop
+  name: shop-proxy
+  namespace: market
+  ownerReferences:
+  - apiVersion: kvcluster.io/v1alpha1
+    blockOwnerDeletion: true
+    controller: true
+    kind: KvCluster
+    name: shop
+    uid: 8c5c3ef0-0000-4000-8000-000000000001
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      kvcluster.io/proxy-of: shop
+  unhealthyPodEvictionPolicy: AlwaysAllow

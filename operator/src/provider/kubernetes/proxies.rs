@@ -1,0 +1,138 @@
+//! Reads the proxies from their pods and their Deployment, without asking any of them. Pure.
+
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::ResourceExt;
+use kv_core::plan::{Presence, Problem};
+
+use super::build::Cluster;
+use super::machines::{Machines, ZONE};
+use super::stores::Stores;
+use super::{names, view};
+use crate::provider::{SightedProxies, SightedProxy, Sighting};
+
+/// How long a pod may wait for a machine before that is a fault. An autoscaler may be adding one.
+const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
+
+/// The most characters of a message of Kubernetes, or of a proxy, that the status shows.
+const LONGEST: usize = 300;
+
+/// Adds the proxies to a sighting, and the first fault that keeps one from running.
+pub fn add_to(sighting: &mut Sighting, cluster: &Cluster, stores: &Stores, now: Timestamp) {
+    let Some(proxy) = &cluster.spec.proxy else { return };
+    let name = names::proxy(&cluster.name);
+    let mut pods = stores.proxies.of(&(cluster.namespace.clone(), cluster.name.clone()));
+    // Evicted pods stay until Kubernetes collects them.
+    pods.retain(|pod| {
+        !matches!(
+            pod.status.as_ref().and_then(|status| status.phase.as_deref()),
+            Some("Failed" | "Succeeded")
+        )
+    });
+    let instances: Vec<_> = pods.iter().map(|pod| sighted(pod, &stores.machines, now)).collect();
+    let deployment = stores.deployments.get(&cluster.namespace, &name);
+    let faults =
+        instances.iter().filter_map(|one| Some(format!("proxy {}: {}", one.name, one.problem.as_ref()?)));
+    let fault = faults.chain(deployment.as_deref().and_then(refusal)).next();
+    sighting.problems.extend(fault.map(|message| Problem { reason: "ProxyNotStarted".into(), message }));
+    let is_out = proxy.replicas > 0 && !pods.iter().any(|pod| serves(pod));
+    let is_rolled_out = deployment.is_some_and(|deployment| is_rolled_out(&deployment, proxy.replicas));
+    sighting.proxies = Some(SightedProxies {
+        wanted: proxy.replicas,
+        address: format!("{name}.{}.svc:{}", cluster.namespace, names::CLIENT_PORT),
+        instances,
+        rollout: (!is_rolled_out).then(|| format!("waits for the pods of Deployment {name}")),
+        outage: is_out.then(|| format!("Service {name} leads to no proxy; status.proxy says why")),
+    });
+}
+
+fn sighted(pod: &Pod, machines: &Machines, now: Timestamp) -> SightedProxy {
+    let status = pod.status.as_ref();
+    let mut containers = status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let container = containers.find(|container| container.name == names::PROXY);
+    let ip = status.and_then(|status| status.pod_ip.clone()).filter(|ip| !ip.is_empty());
+    let restarts = container.map_or(0, |container| container.restart_count);
+    let presence = view::presence(pod, container);
+    let is_due = presence != Presence::Running && pod.metadata.deletion_timestamp.is_none();
+    let problem = is_due.then(|| container.and_then(trouble).or_else(|| no_machine(pod, now))).flatten();
+    SightedProxy {
+        name: pod.name_any(),
+        presence: if pod.metadata.deletion_timestamp.is_some() { Presence::Leaving } else { presence },
+        incarnation: format!("{}/{restarts}", pod.uid().unwrap_or_default()),
+        address: ip.map(|ip| (ip, names::CLIENT_PORT)),
+        zone: machines
+            .of_pod(pod)
+            .and_then(|machine| machine.zone)
+            .or_else(|| pod.labels().get(ZONE).cloned()),
+        problem,
+    }
+}
+
+/// Whether the Service sends new clients to a pod.
+fn serves(pod: &Pod) -> bool {
+    let ready = pod.status.as_ref().and_then(view::ready_condition);
+    pod.metadata.deletion_timestamp.is_none() && ready.is_some_and(|ready| ready.status == "True")
+}
+
+/// Whether as many pods as wanted are ready, and all pods have the present template.
+fn is_rolled_out(deployment: &Deployment, wanted: u16) -> bool {
+    let Some(status) = &deployment.status else { return false };
+    let counts = [status.replicas, status.updated_replicas, status.ready_replicas];
+    status.observed_generation >= deployment.metadata.generation
+        && counts.iter().all(|count| count.unwrap_or_default() == i32::from(wanted))
+}
+
+/// Why the API server refuses the pods of a Deployment, or why they have not become ready for minutes.
+fn refusal(deployment: &Deployment) -> Option<String> {
+    let mut conditions = deployment.status.as_ref()?.conditions.iter().flatten();
+    let failed = conditions.find(|one| {
+        matches!(
+            (one.type_.as_str(), one.status.as_str()),
+            ("ReplicaFailure", "True") | ("Progressing", "False")
+        )
+    })?;
+    Some(format!("Deployment {}: {}", deployment.name_any(), short(failed.message.as_deref()?)))
+}
+
+fn no_machine(pod: &Pod, now: Timestamp) -> Option<String> {
+    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
+    let waits = conditions.find(|one| one.type_ == "PodScheduled" && one.status == "False")?;
+    let is_late = now.duration_since(waits.last_transition_time.as_ref()?.0) >= PATIENCE;
+    is_late.then(|| format!("it finds no machine: {}", short(waits.message.as_deref().unwrap_or_default())))
+}
+
+/// Why a container does not run, unless it is just starting.
+fn trouble(container: &ContainerStatus) -> Option<String> {
+    let image = &container.image;
+    let waiting = container.state.as_ref().and_then(|state| state.waiting.as_ref());
+    let reason = waiting.and_then(|waiting| waiting.reason.as_deref()).unwrap_or_default();
+    let mut states = [&container.state, &container.last_state].into_iter().flatten();
+    let ended = states.find_map(|state| state.terminated.as_ref());
+    let message = ended.and_then(|ended| ended.message.as_deref());
+    let message = message.or(waiting.and_then(|waiting| waiting.message.as_deref())).unwrap_or_default();
+    let how = ended.and_then(|ended| ended.reason.as_deref()).unwrap_or(reason);
+    if message.contains(names::PROXY_PROGRAM) && message.to_lowercase().contains("no such file") {
+        let program = names::PROXY_PROGRAM;
+        Some(format!(
+            "its image {image} has no {program}; name a newer release in spec.proxy.image or spec.image"
+        ))
+    } else if reason.contains("Image") {
+        Some(format!(
+            "its image {image} cannot be had ({reason}); check spec.proxy.image and spec.imagePullSecrets"
+        ))
+    } else if how == "OOMKilled" {
+        Some("it ran out of memory; raise spec.proxy.resources.limits.memory".to_owned())
+    } else if reason == "CrashLoopBackOff" || reason.ends_with("Error") || container.restart_count >= 2 {
+        Some(format!(
+            "it keeps failing ({how}): {}",
+            short(message.trim().lines().last().unwrap_or("see its log"))
+        ))
+    } else {
+        None
+    }
+}
+
+fn short(text: &str) -> String {
+    text.chars().take(LONGEST).collect()
+}

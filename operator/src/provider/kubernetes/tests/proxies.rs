@@ -1,0 +1,85 @@
+//! The objects of `spec.proxy`, and what is seen of its pods.
+
+use super::*;
+
+fn with_proxies(provider: &KubernetesProvider) {
+    let mut cluster = (*provider.cluster()).clone();
+    cluster.spec.proxy = Some(Box::default());
+    provider.set_cluster(cluster);
+}
+
+fn proxy_pod(name: &str, ready: &str, state: &Value, last: &Value) -> Value {
+    json!({
+        "metadata": { "name": name, "namespace": "market", "uid": name, "labels": names::proxy_labels("shop") },
+        "status": { "phase": "Running", "podIP": "10.0.0.8", "conditions": [{ "type": "Ready", "status": ready }],
+            "containerStatuses": [{ "name": "proxy", "image": "kv:0", "imageID": "", "ready": false, "restartCount": 0,
+                "state": state, "lastState": last }] },
+    })
+}
+
+#[tokio::test]
+async fn the_password_exists_before_the_pods_that_mount_it() {
+    let server = Server::start(|_, _| None).await;
+    let provider = provider(&server, &[], &[]);
+    with_proxies(&provider);
+    assert!(provider.apply(&WORKLOADS).await.failures.is_empty());
+    let requests = lock(&server.requests);
+    let written = |method: Method, name: &str| {
+        requests.iter().position(|(had, _, body)| *had == method && body["metadata"]["name"] == name).unwrap()
+    };
+    let secret = written(Method::POST, "shop-proxy");
+    assert!(secret < written(Method::PATCH, "shop-proxy"));
+    let password = provider.proxy_password().unwrap();
+    assert_eq!(requests[secret].2["stringData"]["password"], password);
+    assert_ne!(Some(password), provider.control_password());
+}
+
+#[tokio::test]
+async fn the_objects_go_with_the_field_unless_they_are_somebody_elses() {
+    for (has_proxies, owner, deleted) in
+        [(false, UID, [1; 4]), (false, "other", [0; 4]), (true, UID, [0, 0, 0, 1])]
+    {
+        let object = [json!({ "metadata": {
+            "name": "shop-proxy", "namespace": "market", "uid": "p", "labels": { "kvcluster.io/cluster": "shop" },
+            "ownerReferences": [{ "apiVersion": "v1", "kind": "KvCluster", "name": "x", "uid": owner }],
+        } })];
+        let server = Server::start(|_, _| None).await;
+        let mut provider = provider(&server, &[], &[]);
+        let stores = &mut provider.stores;
+        (stores.services, stores.deployments) = (store(&object), store(&object));
+        (stores.budgets, stores.policies) = (store(&object), store(&object));
+        if has_proxies {
+            with_proxies(&provider);
+        }
+        provider.apply(&WORKLOADS).await;
+        let kinds = ["services", "deployments", "poddisruptionbudgets", "networkpolicies"];
+        let counts = kinds.map(|kind| server.count(&Method::DELETE, &format!("{kind}/shop-proxy")));
+        assert_eq!(counts, deleted, "{has_proxies} {owner}");
+    }
+}
+
+#[tokio::test]
+async fn pods_are_seen_as_proxies_and_an_old_image_is_named() {
+    let running = proxy_pod("shop-proxy-a", "True", &json!({ "running": {} }), &json!({}));
+    let message =
+        "unable to start container process: exec: \"/kv-proxy\": stat /kv-proxy: no such file or directory";
+    let ended = json!({ "terminated": { "exitCode": 128, "reason": "StartError", "message": message } });
+    let old =
+        proxy_pod("shop-proxy-b", "False", &json!({ "waiting": { "reason": "RunContainerError" } }), &ended);
+    let server = Server::start(|_, _| None).await;
+    let mut provider = provider(&server, &[], &[]);
+    provider.stores.proxies = store_by(names::PROXY_OF, &[running, old.clone()]);
+    assert_eq!(provider.sight().await.unwrap().proxies, None, "the spec has none");
+
+    with_proxies(&provider);
+    let sighting = provider.sight().await.unwrap();
+    let proxies = sighting.proxies.unwrap();
+    assert_eq!((sighting.nodes.len(), proxies.instances.len()), (0, 2));
+    assert_eq!(proxies.instances[0].address, Some(("10.0.0.8".into(), 6379)));
+    assert!(proxies.rollout.is_some() && proxies.outage.is_none());
+    let expected = "proxy shop-proxy-b: its image kv:0 has no /kv-proxy; name a newer release in spec.proxy.image or spec.image";
+    assert_eq!(sighting.problems.iter().map(|problem| &problem.message).collect::<Vec<_>>(), [expected]);
+
+    provider.stores.proxies = store_by(names::PROXY_OF, &[old]);
+    assert!(provider.sight().await.unwrap().proxies.unwrap().outage.is_some());
+}

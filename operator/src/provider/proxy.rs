@@ -1,0 +1,139 @@
+//! What both providers have in common about proxies: their configuration, and what is seen of them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kv_core::plan::Presence;
+use serde_json::{Value, json};
+
+use crate::crd::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
+
+/// How much longer than `spec.failover.downAfter` a request waits for a master: the time of an election on busy machines.
+const ELECTION: Duration = Duration::from_secs(8);
+
+/// The part of a proxy's configuration that follows from the spec.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxySettings {
+    reads: Reads,
+    /// How long a request waits for a master.
+    pub max_wait: Duration,
+    protected_mode: bool,
+}
+
+/// The part of a proxy's configuration that follows from where it runs.
+#[derive(Clone, Debug)]
+pub struct ProxyPlace<'a> {
+    /// The addresses for clients.
+    pub listen: Vec<String>,
+    /// The addresses for health and metrics.
+    pub health_listen: Vec<String>,
+    /// The nodes that are asked first.
+    pub nodes: Vec<String>,
+    /// The file with the proxy's own password.
+    pub password_file: &'a Path,
+    /// The file with the certificates, if the cluster has TLS.
+    pub tls_file: Option<&'a Path>,
+    /// How long a proxy still takes new clients after SIGTERM.
+    pub linger: Duration,
+    /// How long it may take to close its clients after that.
+    pub drain: Duration,
+}
+
+impl ProxySettings {
+    /// The settings of a valid spec.
+    #[must_use]
+    pub fn of(spec: &KvClusterSpec, proxy: &Proxy) -> Self {
+        let protected = spec.config.iter().find(|(name, _)| name.eq_ignore_ascii_case("protected-mode"));
+        Self {
+            reads: proxy.reads.clone(),
+            max_wait: duration(&spec.failover.down_after).unwrap_or_default() + ELECTION,
+            protected_mode: protected.is_none_or(|(_, value)| !value.to_string().eq_ignore_ascii_case("no")),
+        }
+    }
+
+    /// The text of the file for `kv-proxy --config`.
+    #[must_use]
+    pub fn config(&self, place: &ProxyPlace<'_>) -> String {
+        let written = |time: Duration| format!("{}ms", time.as_millis());
+        let staleness = duration(&self.reads.max_staleness).unwrap_or_default();
+        let mut config = json!({
+            "listen": place.listen,
+            "healthListen": place.health_listen,
+            "nodes": place.nodes,
+            "login": { "user": PROXY_USER, "passwordFile": place.password_file.to_string_lossy() },
+            "reads": { "from": self.reads.from, "maxStaleness": written(staleness), "ownWrites": self.reads.own_writes },
+            "maxWait": written(self.max_wait),
+            "linger": written(place.linger),
+            "drainTimeout": written(place.drain),
+            "protectedMode": self.protected_mode,
+        });
+        if let (Value::Object(config), Some(file)) = (&mut config, place.tls_file) {
+            config.insert("tls".to_owned(), json!({ "bundleFile": file.to_string_lossy() }));
+        }
+        // The order of keys must not depend on the features of a dependency: another text would restart all proxies.
+        config.sort_all_objects();
+        config.to_string()
+    }
+}
+
+/// What a provider sees of the proxies of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SightedProxies {
+    /// How many proxies are wanted.
+    pub wanted: u16,
+    /// Host and port that clients connect to.
+    pub address: String,
+    /// The proxies that exist, in order of their names.
+    pub instances: Vec<SightedProxy>,
+    /// What is left of a change of the proxies. The cluster is Progressing meanwhile.
+    pub rollout: Option<String>,
+    /// Why clients reach no proxy. The cluster is not Ready meanwhile.
+    pub outage: Option<String>,
+}
+
+/// What a provider sees of one proxy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SightedProxy {
+    /// The proxy's name.
+    pub name: String,
+    /// Whether its process runs.
+    pub presence: Presence,
+    /// Differs after each restart.
+    pub incarnation: String,
+    /// Its IP address and its port for clients, if known.
+    pub address: Option<(String, u16)>,
+    /// The zone of its machine, if known.
+    pub zone: Option<String>,
+    /// Why it does not run.
+    pub problem: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crd::read;
+
+    #[test]
+    fn requests_wait_for_longer_than_a_failover_takes() {
+        let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop}, spec: {shards: 1, \
+                    failover: {downAfter: 1m}, config: {protected-mode: 'no'}, proxy: {reads: {maxStaleness: 1m30s}}}}";
+        let spec = read(text).unwrap().spec;
+        let place = ProxyPlace {
+            listen: Vec::new(),
+            health_listen: Vec::new(),
+            nodes: Vec::new(),
+            password_file: Path::new("password"),
+            tls_file: None,
+            linger: Duration::ZERO,
+            drain: Duration::ZERO,
+        };
+        let config = ProxySettings::of(&spec, spec.proxy.as_ref().unwrap()).config(&place);
+        let config: Value = serde_json::from_str(&config).unwrap();
+        assert_eq!((&config["maxWait"], &config["protectedMode"]), (&json!("68000ms"), &json!(false)));
+        assert_eq!(
+            config["reads"],
+            json!({ "from": "Master", "maxStaleness": "90000ms", "ownWrites": true })
+        );
+        assert_eq!(config.get("tls"), None);
+    }
+}

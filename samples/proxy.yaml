@@ -1,0 +1,16 @@
+# A cluster for clients that know no cluster: they connect to the Service shop-proxy as to one server. Replicas serve the reads.
+apiVersion: kvcluster.io/v1alpha1
+kind: KvCluster
+metadata:
+  name: shop
+spec:
+  shards: 3
+  replicasPerShard: 1
+  storage:
+    volume:
+      size: 1Gi
+      # The volumes go with the cluster. Retain, the default, keeps them.
+      retention: Delete
+  proxy:
+    replicas: 2
+    reads: {from: Replicas, maxStaleness: 1s}
