@@ -7,6 +7,7 @@
 //! which it began.
 
 mod access;
+mod changes;
 mod db;
 mod edit;
 mod entry;
@@ -29,6 +30,7 @@ mod tests;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
 
 pub use access::{Tracking, Usage};
+pub use changes::Changes;
 use db::{Address, Db, Seen};
 pub use entry::EntryRef;
 use entry::Meta;
@@ -458,6 +460,7 @@ impl Keyspace {
         const LITTLE: usize = 4 * 1024 * 1024;
         let is_small = self.len(db) <= FEW && self.db(db).map_or(0, Db::memory) <= LITTLE;
         if self.observer.is_some() && is_small {
+            self.watches.mark_all();
             let slots: Vec<Slot> = self.db(db).into_iter().flat_map(Db::occupied).collect();
             let entries = slots.iter().flat_map(|slot| self.slot_entries(db, *slot));
             let keys: Vec<Box<[u8]>> = entries.map(|entry| entry.key.into()).collect();

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{At, Keyspace};
+use super::{At, Changes, Keyspace};
 
 /// The kind of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +57,8 @@ pub(super) struct Watches {
     notes_all: bool,
     /// Keys that clients wait for and that were written or removed, in this order.
     arrivals: Vec<(usize, Box<[u8]>)>,
+    /// All changes, if they are listed.
+    pub(super) changes: Option<Changes>,
 }
 
 impl Watches {
@@ -64,20 +66,24 @@ impl Watches {
     /// something.
     #[inline]
     pub(super) fn touch(&mut self, db: usize, key: &[u8], change: Change) {
-        if self.notes_all || !self.dbs.is_empty() {
+        if self.notes_all || !self.dbs.is_empty() || self.changes.is_some() {
             self.note(db, key, change);
         }
     }
 
     #[cold]
     fn note(&mut self, db: usize, key: &[u8], change: Change) {
-        if self.notes_all || self.dbs.get(&db).is_some_and(|keys| keys.contains_key(key)) {
+        let all = self.notes_all || self.changes.is_some();
+        if all || self.dbs.get(&db).is_some_and(|keys| keys.contains_key(key)) {
             self.touched.push((db, key.into(), change));
         }
     }
 
     /// Records a change of a key.
     pub(super) fn mark(&mut self, db: usize, key: &[u8], change: Change) {
+        if let Some(changes) = &mut self.changes {
+            changes.add(key);
+        }
         let Some(watched) = self.dbs.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
         self.serial += 1;
         match change {
@@ -85,6 +91,13 @@ impl Watches {
             Change::Removed => watched.removed = self.serial,
         }
         self.call(db, key);
+    }
+
+    /// Records in the list of changes that any key may have changed.
+    pub(super) fn mark_all(&mut self) {
+        if let Some(changes) = &mut self.changes {
+            changes.add_all();
+        }
     }
 
     /// Adds a key to the arrivals if clients wait for it.
@@ -221,6 +234,7 @@ impl Keyspace {
     /// Records the changes when a database is emptied or replaced. `comes` says whether a key exists in the new
     /// database.
     pub(super) fn touch_all(&mut self, db: usize, comes: impl Fn(&Self, &[u8]) -> bool) {
+        self.watches.mark_all();
         for key in self.watches.keys_of(db) {
             if comes(self, &key) {
                 self.watches.mark(db, &key, Change::Written);

@@ -35,11 +35,7 @@ pub const CATEGORIES: [&str; 21] = [
 
 /// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.
 const ELSEWHERE: &[&str] = &[
-    "client|caching",
-    "client|getredir",
     "client|import-source",
-    "client|tracking",
-    "client|trackinginfo",
     "cluster|cancelslotmigrations",
     "cluster|flushslot",
     "cluster|migrateslots",

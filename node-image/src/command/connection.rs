@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Args, CommandError, CommandResult, Flags, Group, clients, help};
+use super::{Args, CommandError, CommandResult, Flags, Group, clients, help, tracking};
 use crate::acl::{Context, Reason, Refused};
 use crate::resp::Protocol;
 use crate::server::{Client, ClientKey, Replies, Server, ServerCommand, User, row};
@@ -312,6 +312,10 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             clients::info(server, key);
         }
         b"list" => clients::list(server, key, args)?,
+        b"tracking" => tracking::tracking(server, key, args)?,
+        b"caching" => tracking::caching(server, key, args)?,
+        b"getredir" => tracking::redirection(server, key),
+        b"trackinginfo" => tracking::info(server, key),
         b"kill" => {
             arity(args.len() >= 3)?;
             clients::kill(server, key, args)?;

@@ -93,7 +93,7 @@ fn clients(server: &Server, text: &mut String) {
     line!(text, "client_recent_max_input_buffer:{}", server.clients.peaks.input());
     line!(text, "client_recent_max_output_buffer:{}", server.clients.peaks.output());
     line!(text, "blocked_clients:{blocked}");
-    line!(text, "tracking_clients:0");
+    line!(text, "tracking_clients:{}", server.tracking.clients());
     let subscribers = server.clients.iter().filter(|(_, client)| client.is_subscriber()).count();
     line!(text, "pubsub_clients:{subscribers}");
     let watching = server.clients.iter().filter_map(|(_, client)| client.session.as_ref());

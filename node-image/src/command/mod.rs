@@ -27,6 +27,7 @@ mod slot_migrations;
 mod slot_stats;
 pub mod table;
 mod topology;
+mod tracking;
 mod transactions;
 
 use kv_data::command::digest;

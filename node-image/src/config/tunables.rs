@@ -96,6 +96,8 @@ pub struct Tunables {
     pub slow: Timing,
     /// `notify-keyspace-events`; empty if there are no notifications.
     pub events: Events,
+    /// `tracking-table-max-keys`; 0 for no limit.
+    pub tracked_keys: usize,
     /// The sizes up to which collections keep their compact forms.
     pub compact: value::Limits,
 }
@@ -163,6 +165,7 @@ impl Tunables {
             longest_script: some(Duration::from_millis(settings.number("busy-reply-threshold"))),
             slow: Timing::new(settings),
             events: events(settings.text("notify-keyspace-events")),
+            tracked_keys: count("tracking-table-max-keys"),
             compact: compact_limits(settings),
         }
     }

@@ -13,6 +13,7 @@ impl Server {
             || self.is_evicting()
             || self.is_expiring()
             || self.is_moving()
+            || self.tracks_too_many()
             || self.connections.accepting()
             || self.clients.has_queued()
     }

@@ -13,6 +13,7 @@ mod process;
 mod replication;
 mod shard;
 mod storage;
+pub mod tracking;
 mod waiting;
 mod write_log;
 
@@ -225,6 +226,8 @@ pub struct Server {
     pub(crate) replication: replication::Replication,
     /// The clients that wait.
     pub(crate) waits: waiting::Waits,
+    /// The clients that cache keys.
+    pub(crate) tracking: tracking::Tracking,
     /// Rates, delays, slow commands, and the clients that watch commands.
     pub(crate) counters: counters::Counters,
     next_cron: Instant,
@@ -293,6 +296,9 @@ impl Server {
         self.acknowledge_stream();
         self.answer_offsets();
         self.feed_replicas();
+        if self.tracking.is_used() {
+            self.send_invalidations();
+        }
         self.hold_replies();
         self.write_clients();
         self.evict_clients();

@@ -32,5 +32,6 @@ mod streams;
 mod support;
 mod tls;
 mod tools;
+mod tracking;
 mod transactions;
 mod users;

@@ -47,7 +47,11 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "pubsub_channels:{}", server.pubsub.of(Scope::Channel).len());
     line!(text, "pubsub_patterns:{}", server.pubsub.of(Scope::Pattern).len());
     line!(text, "pubsubshard_channels:{}", server.pubsub.of(Scope::Shard).len());
-    // This node does not fork, defragment memory, or track keys for clients, and MIGRATE does not keep sockets open.
+    let (keys, items, prefixes) = server.tracking.totals();
+    line!(text, "tracking_total_keys:{keys}");
+    line!(text, "tracking_total_items:{items}");
+    line!(text, "tracking_total_prefixes:{prefixes}");
+    // This node does not fork or defragment memory, and MIGRATE does not keep sockets open.
     for name in [
         "latest_fork_usec",
         "total_forks",
@@ -59,9 +63,6 @@ pub(super) fn stats(server: &Server, text: &mut String) {
         "active_defrag_key_misses",
         "total_active_defrag_time",
         "current_active_defrag_time",
-        "tracking_total_keys",
-        "tracking_total_items",
-        "tracking_total_prefixes",
         "unexpected_error_replies",
     ] {
         line!(text, "{name}:0");

@@ -45,8 +45,10 @@ subcommands! {
     "acl|setuser" -3 [ADMIN LOADING STALE PLAIN] "6.0.0", "Makes or changes a user.";
     "acl|users" 2 [ADMIN LOADING STALE PLAIN] "6.0.0", "Names all users.";
     "acl|whoami" 2 [LOADING STALE PLAIN] "6.0.0", "Names the user of the connection.";
+    "client|caching" 3 [LOADING STALE PLAIN] "6.0.0", "Says whether the keys of the next command are tracked.";
     "client|capa" -3 [LOADING STALE PLAIN] "8.0.0", "Says what the client is able to do.";
     "client|getname" 2 [LOADING STALE PLAIN] "2.6.9", "Returns the name that the connection was given.";
+    "client|getredir" 2 [LOADING STALE PLAIN] "6.0.0", "Returns the id of the client that gets the invalidations.";
     "client|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "client|id" 2 [LOADING STALE PLAIN] "5.0.0", "Returns the number of the connection, which no other one ever has.";
     "client|info" 2 [LOADING STALE PLAIN] "6.2.0", "Describes the connection.";
@@ -58,6 +60,8 @@ subcommands! {
     "client|reply" 3 [LOADING STALE PLAIN] "3.2.0", "Says which commands of the connection are answered.";
     "client|setinfo" 4 [LOADING STALE PLAIN] "7.2.0", "Says which library the client uses.";
     "client|setname" 3 [LOADING STALE PLAIN] "2.6.9", "Names the connection.";
+    "client|tracking" -3 [LOADING STALE PLAIN] "6.0.0", "Has the server tell when cached keys change, or not.";
+    "client|trackinginfo" 2 [LOADING STALE PLAIN] "6.2.0", "Describes the tracking of keys for the connection.";
     "client|unblock" -3 [ADMIN LOADING STALE PLAIN] "5.0.0", "Ends the waiting of another client.";
     "client|unpause" 2 [ADMIN LOADING STALE PLAIN] "6.2.0", "Lets clients go on that CLIENT PAUSE holds.";
     "cluster|addslots" -3 [ADMIN STALE PLAIN] "3.0.0", "Gives slots to the node.";

@@ -20,7 +20,7 @@ impl Server {
             if is_http(args) {
                 return self.close_browser(key);
             }
-            let start = self.begin_reply(key);
+            let start = self.begin_reply(key, "");
             self.abort_transaction(key);
             self.refuse(key, &unknown_command(args));
             self.end_reply(key, start);
@@ -38,7 +38,7 @@ impl Server {
             }
             return false;
         }
-        let start = self.begin_reply(key);
+        let start = self.begin_reply(key, spec.name);
         match verdict {
             Verdict::Run => {
                 self.counters.demand().note();
@@ -70,11 +70,16 @@ impl Server {
         true
     }
 
-    /// Prepares for the reply to a command. Returns the length of the output before the reply.
-    fn begin_reply(&mut self, key: ClientKey) -> usize {
+    /// Prepares for the reply to the command `name`. Returns the length of the output before the reply.
+    fn begin_reply(&mut self, key: ClientKey, name: &str) -> usize {
         let Some(client) = self.clients.get_mut(key) else { return 0 };
         client.replies = client.replies.of_next_command();
         client.tells = false;
+        if let Some(session) = &mut client.session
+            && let (Some(tracker), None) = (&mut session.tracker, &session.transaction)
+        {
+            tracker.begin_request(name);
+        }
         client.output.len()
     }
 
@@ -123,6 +128,10 @@ impl Server {
         if self.counters.has_monitors() && spec.runs_script() {
             self.show_command(key, spec, args); // before what the script does
         }
+        let tracks = self.tracking.is_used();
+        if tracks {
+            self.invalidate_changed(None);
+        }
         let began = self.begin_timing(spec);
         let result = match spec.handler {
             Handler::Data(handler) => {
@@ -161,6 +170,9 @@ impl Server {
             self.refuse(key, &error);
         }
         self.tally.end(spec, failed);
+        if tracks {
+            self.track_command(key, spec, args);
+        }
         if self.counters.has_monitors() && !spec.runs_script() {
             self.show_command(key, spec, args);
         }

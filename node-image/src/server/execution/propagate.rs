@@ -47,6 +47,9 @@ impl Server {
                 self.tell_event(db, &key, (Events::EXPIRED, "expired"), by);
             }
         }
+        if self.tracking.is_used() {
+            self.invalidate_changed(None); // the client whose command found the keys has not written them
+        }
     }
 
     /// Adds a command to the stream. Only the origin of the stream does: a replica passes on what it gets.

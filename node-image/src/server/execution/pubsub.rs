@@ -380,7 +380,13 @@ fn frame(words: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Adds a message to the output of a subscriber. If too much output is waiting, the subscriber is closed.
-fn send(clients: &mut Clients, key: ClientKey, frame: &[u8], own: bool, tunables: &Tunables) {
+pub(in crate::server) fn send(
+    clients: &mut Clients,
+    key: ClientKey,
+    frame: &[u8],
+    own: bool,
+    tunables: &Tunables,
+) {
     let Some(client) = clients.get_mut(key).filter(|client| !client.doomed && !client.closing) else {
         return;
     };

@@ -10,6 +10,7 @@ use crate::keyspace::{At, Ticket};
 use crate::resp::Protocol;
 use crate::server::gate::admission::{Verdict, out_of_memory};
 use crate::server::gate::rights::Moment;
+use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
 use crate::server::{Client, ClientKey, Server};
 
@@ -40,6 +41,8 @@ pub struct Session {
     incoming: Option<Incoming>,
     /// The client sent ASKING, so the next command may use a slot that is being imported.
     pub asking: bool,
+    /// What the client has asked to be told, if it caches keys.
+    pub tracker: Option<Box<Tracker>>,
 }
 
 impl Session {
@@ -51,6 +54,7 @@ impl Session {
             + self.waiting.as_ref().map_or(0, Waiting::bytes)
             + self.subscriptions.bytes()
             + self.own_messages.capacity()
+            + self.tracker.as_deref().map_or(0, Tracker::bytes)
     }
 
     /// The number of watched keys.
@@ -63,7 +67,7 @@ impl Session {
         let quiet = self.subscriptions.is_empty() && self.own_messages.is_empty();
         let idle = self.transaction.is_none() && !self.executing && self.watched.is_empty();
         let blocked = self.waiting.is_some() || self.incoming.is_some();
-        quiet && idle && !blocked && !self.monitors && !self.asking
+        quiet && idle && !blocked && !self.monitors && !self.asking && self.tracker.is_none()
     }
 }
 
@@ -372,6 +376,7 @@ impl Server {
         self.unwatch(key);
         self.end_key_wait(key);
         self.forget_subscriptions(key);
+        self.end_tracking(key);
         self.counters.forget_monitor(key);
         if let Some(client) = self.clients.get_mut(key) {
             client.session = None;

@@ -116,6 +116,7 @@ impl Server {
             settings: data_settings(&tunables, databases),
             keyspace: Keyspace::new(databases),
             pubsub: crate::server::PubSub::default(),
+            tracking: crate::server::tracking::Tracking::default(),
             tls,
             users,
             refusals: crate::acl::Refusals::default(),

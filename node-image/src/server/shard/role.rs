@@ -69,6 +69,7 @@ impl Server {
         }
         self.drop_foreign_replicas();
         self.drop_foreign_channels();
+        self.invalidate_foreign_keys();
         self.execution.outdate_bus();
         self.renew_lease(reigned, before);
         self.begin_settling(reigned);
@@ -115,6 +116,7 @@ impl Server {
             self.attach_now();
         }
         self.drop_foreign_channels();
+        self.invalidate_foreign_keys();
         self.execution.outdate_bus();
         self.settle_moves();
         self.retry_held();

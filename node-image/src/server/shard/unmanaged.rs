@@ -125,6 +125,7 @@ impl Server {
             None => {}
         }
         self.drop_foreign_channels();
+        self.invalidate_foreign_keys();
         self.execution.outdate_bus();
         self.retry_held();
         self.tell_neighbours();

@@ -201,6 +201,9 @@ impl Server {
         let began = self.tunables.slow.covers(waiting.spec).then(Instant::now);
         let result = match self.check_waiting(key, &waiting, args) {
             Verdict::Run => {
+                if self.tracking.is_used() {
+                    self.invalidate_changed(None);
+                }
                 self.set_expiry_mode();
                 self.run_data(key, args, waiting.handler)
             }
@@ -217,6 +220,9 @@ impl Server {
         }
         self.leave_queues(key, &waiting);
         self.unblock(key);
+        if self.tracking.is_used() {
+            self.track_command(key, waiting.spec, args);
+        }
         if let Some(began) = began {
             self.end_timing(key, waiting.spec, args, began);
         }

@@ -6,8 +6,15 @@ use super::{Client, Kind, Session};
 use crate::resp::Protocol;
 use crate::server::execution::pubsub::Scope;
 use crate::server::execution::transactions::Transaction;
+use crate::server::tracking::Mode;
 
 impl Client {
+    /// The id of the client that gets this one's invalidations: 0 if it gets them itself, -1 if it tracks no keys.
+    #[must_use]
+    pub fn redirection(&self) -> i64 {
+        self.tracker().map_or(-1, |tracker| tracker.redirect.map_or(0, |(id, _)| id.cast_signed()))
+    }
+
     /// The line for this client. `dirty` says that a key which it watches has changed.
     #[must_use]
     pub fn describe(&self, now: Instant, dirty: bool) -> String {
@@ -21,6 +28,9 @@ impl Client {
             ("P", self.is_subscriber()),
             ("x", open.is_some()),
             ("b", self.blocked.is_some()),
+            ("t", self.tracker().is_some()),
+            ("R", self.tracker().is_some_and(|tracker| tracker.is_broken)),
+            ("B", self.tracker().is_some_and(|tracker| tracker.mode == Mode::Broadcast)),
             ("d", dirty),
             ("c", self.closing),
             ("U", self.socket.is_some()),
@@ -34,7 +44,7 @@ impl Client {
         format!(
             "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={} \
              watch={} qbuf={} qbuf-free={} argv-mem={} multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={} \
-             events={} cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
+             events={} cmd={} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
             self.id,
             self.address(),
             self.local_address(),
@@ -58,6 +68,7 @@ impl Client {
             if self.wants_write { "rw" } else { "r" },
             self.last_command,
             self.user_name(),
+            self.redirection(),
             if self.protocol == Protocol::Resp3 { 3 } else { 2 },
             self.lib_name,
             self.lib_version,

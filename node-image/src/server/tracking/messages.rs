@@ -1,0 +1,92 @@
+//! Sends invalidations to the connection that gets them.
+
+use crate::resp::{Protocol, Reply};
+use crate::server::execution::pubsub::send;
+use crate::server::{Client, ClientKey, Kind, Server};
+
+/// The channel of invalidations in RESP2.
+const CHANNEL: &[u8] = b"__redis__:invalidate";
+
+/// A connection with more unwritten bytes than this gets no invalidations. When it has caught up, its client is told to
+/// drop all keys. So a client that does not read cannot fill the memory, whatever its output limit is.
+const MOST_PENDING: usize = 16 * 1024 * 1024;
+
+impl Client {
+    /// Whether messages may be added to the output. That of nodes and of the operator is for other purposes.
+    pub(crate) fn takes_invalidations(&self) -> bool {
+        matches!(self.kind, Kind::Normal) && !self.user.is_peer() && !self.sentinel
+    }
+
+    /// The protocol of the client itself, also while a script uses its connection.
+    fn own_protocol(&self) -> Protocol {
+        self.session.as_ref().and_then(|session| session.speaks).unwrap_or(self.protocol)
+    }
+}
+
+impl Server {
+    /// Tells the client with this id to drop these keys from its cache, or all keys.
+    pub(super) fn send_invalidation(&mut self, id: u64, keys: Option<&[&[u8]]>) {
+        let Some(target) = self.receiver(id) else { return };
+        let Some(client) = self.clients.get(target) else { return };
+        let own = client.session.as_ref().map_or(0, |session| session.own_messages.len());
+        if client.pending() + own > MOST_PENDING {
+            self.tracking.behind.insert(id);
+            return;
+        }
+        let mut frame = Vec::new();
+        let mut reply = Reply::new(&mut frame, client.own_protocol());
+        if reply.protocol() == Protocol::Resp3 {
+            reply.push(2);
+            reply.bulk(b"invalidate");
+        } else if client.is_subscriber() && client.id != id {
+            reply.push(3);
+            reply.bulk(b"message");
+            reply.bulk(CHANNEL);
+        } else {
+            return; // the client would take the message for a reply
+        }
+        match keys {
+            Some(keys) => {
+                reply.array(keys.len());
+                keys.iter().for_each(|key| reply.bulk(key));
+            }
+            None => reply.nil(),
+        }
+        self.send_frame(target, &frame);
+    }
+
+    /// The connection that gets the messages for the client with this id. If it has gone, the client is told so.
+    fn receiver(&mut self, id: u64) -> Option<ClientKey> {
+        let key = *self.tracking.clients.get(&id)?;
+        let client = self.clients.get(key)?;
+        let Some((other, target)) = client.tracker()?.redirect else { return Some(key) };
+        let (read, written, protocol) = (client.read_offset, client.write_offset, client.own_protocol());
+        let is_open = |client: &Client| client.takes_invalidations() && !client.doomed && !client.closing;
+        if let Some(client) =
+            self.clients.get_mut(target).filter(|client| client.id == other && is_open(client))
+        {
+            // The message waits for other nodes as long as the replies do whose values it is about.
+            client.read_offset = client.read_offset.max(read);
+            client.write_offset = client.write_offset.max(written);
+            return Some(target);
+        }
+        let client = self.clients.get_mut(key)?;
+        let is_behind = client.pending() > MOST_PENDING;
+        client.tracker_mut()?.is_broken = true;
+        if protocol == Protocol::Resp3 && !is_behind {
+            let mut frame = Vec::new();
+            let mut reply = Reply::new(&mut frame, protocol);
+            reply.push(2);
+            reply.bulk(b"tracking-redir-broken");
+            reply.integer(i64::try_from(other).unwrap_or(i64::MAX));
+            self.send_frame(key, &frame);
+        }
+        None
+    }
+
+    /// Adds a message to a client's output: behind the reply of its transaction or script, if one is running.
+    fn send_frame(&mut self, key: ClientKey, frame: &[u8]) {
+        let later = self.is_executing(key);
+        send(&mut self.clients, key, frame, later, &self.tunables);
+    }
+}

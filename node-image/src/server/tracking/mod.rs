@@ -1,0 +1,246 @@
+//! Client-side caching (`CLIENT TRACKING`): tells clients when keys that they may have cached are no longer valid.
+//!
+//! The keyspace lists what changes, whatever the cause. The list is read before and after each command of a client, and
+//! at the end of each tick. A message joins the output behind all earlier replies, so it never overtakes the value that
+//! it is about. As in Redis, keys of the same name in different databases count as one.
+
+mod messages;
+mod prefixes;
+mod readers;
+mod tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::slot::{SLOT_COUNT, SlotSet, key_slot};
+pub use tracker::{Mode, Tracker, Wishes};
+
+use crate::command::{Args, CommandResult, CommandSpec, Flags};
+use crate::keyspace::Changes;
+use crate::server::{Client, ClientKey, Server};
+
+/// How many keys beyond `tracking-table-max-keys` are given up at a time, besides as many as a command has added.
+const SHED: usize = 100;
+
+/// How this node learns of changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Supply {
+    /// It may not learn of them: it has no link to its parent, or another node may lead by now.
+    #[default]
+    Cut,
+    Leading,
+    /// From the parent. The number is the generation of the link.
+    Following(u64),
+}
+
+/// The clients that cache keys, and the keys that they may have.
+#[derive(Debug, Default)]
+pub(crate) struct Tracking {
+    /// The clients by their ids.
+    clients: BTreeMap<u64, ClientKey>,
+    readers: readers::Readers,
+    prefixes: prefixes::Prefixes,
+    /// The ids of clients that have missed messages, because they did not read.
+    behind: BTreeSet<u64>,
+    supply: Supply,
+    /// The slots of this node's shard.
+    slots: SlotSet,
+}
+
+impl Tracking {
+    /// Whether any client caches keys.
+    #[inline]
+    pub(in crate::server) fn is_used(&self) -> bool {
+        !self.clients.is_empty()
+    }
+
+    /// The number of clients that cache keys.
+    pub(crate) fn clients(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// The numbers of tracked keys, of their readers, and of prefixes.
+    pub(crate) fn totals(&self) -> (usize, usize, usize) {
+        (self.readers.keys(), self.readers.items(), self.prefixes.len())
+    }
+}
+
+impl Client {
+    /// What the client has asked to be told, if it caches keys.
+    #[must_use]
+    pub fn tracker(&self) -> Option<&Tracker> {
+        self.session.as_ref()?.tracker.as_deref()
+    }
+
+    /// What the client has asked to be told, if it caches keys.
+    pub fn tracker_mut(&mut self) -> Option<&mut Tracker> {
+        self.session.as_mut()?.tracker.as_deref_mut()
+    }
+}
+
+impl Server {
+    /// `CLIENT TRACKING ON`: begins to track keys for a client, or changes its options.
+    ///
+    /// # Errors
+    /// If prefixes overlap or are too large.
+    pub(crate) fn begin_tracking(&mut self, key: ClientKey, wishes: &Wishes<'_>) -> CommandResult {
+        let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
+        let (id, most) = (client.id, self.tunables.query_buffer);
+        if let Some(tracker) = client.tracker_mut() {
+            tracker.adopt(wishes, most)?;
+        } else {
+            let mut tracker = Box::<Tracker>::default();
+            tracker.adopt(wishes, most)?;
+            client.session.get_or_insert_default().tracker = Some(tracker);
+        }
+        for prefix in client.tracker().into_iter().flat_map(|tracker| &tracker.prefixes) {
+            self.tracking.prefixes.add(prefix, id);
+        }
+        if !self.tracking.is_used() {
+            self.keyspace.list_changes(true);
+            (self.tracking.supply, self.tracking.slots) = (self.supply(), self.own_slots());
+        }
+        self.tracking.clients.insert(id, key);
+        Ok(())
+    }
+
+    /// Ends the tracking for a client, if there is any.
+    pub(crate) fn end_tracking(&mut self, key: ClientKey) {
+        let Some(client) = self.clients.get_mut(key) else { return };
+        let Some(tracker) = client.session.as_mut().and_then(|session| session.tracker.take()) else {
+            return;
+        };
+        tracker.prefixes().for_each(|prefix| self.tracking.prefixes.remove(prefix, client.id));
+        self.tracking.clients.remove(&client.id);
+        self.tracking.behind.remove(&client.id);
+        if !self.tracking.is_used() {
+            self.tracking.readers.clear();
+            self.tracking.prefixes.take_written();
+            self.keyspace.list_changes(false);
+        }
+        self.tidy_session(key);
+    }
+
+    /// Called after a client's command. Invalidates what it changed, and then tracks what it read.
+    pub(in crate::server) fn track_command(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
+        let Some(client) = self.clients.get(key) else { return };
+        let (id, caches) = (client.id, client.tracker().is_some_and(Tracker::caches_reads));
+        self.invalidate_changed(Some(id));
+        // The commands within a script are tracked themselves.
+        if caches && spec.flags.contains(Flags::READONLY) && !spec.runs_script() {
+            let Tracking { readers, clients, .. } = &mut self.tracking;
+            for index in spec.keys.positions(args) {
+                readers.add(args.at(index), id, |id| clients.contains_key(&id));
+            }
+            self.shed_keys(args.len() + SHED);
+        }
+    }
+
+    /// Invalidates the keys that have changed since the last call. `by` is the id of the client that changed them.
+    pub(in crate::server) fn invalidate_changed(&mut self, by: Option<u64>) {
+        // Without a list, the keyspace is a new one that was loaded from files.
+        let changes = self.keyspace.take_changes().unwrap_or(Changes { keys: Vec::new(), all: true });
+        if changes.all {
+            self.keyspace.list_changes(self.tracking.is_used());
+            self.invalidate_all();
+        }
+        for name in &changes.keys {
+            self.tracking.prefixes.note(name, by);
+            self.tell_readers(name, by);
+        }
+    }
+
+    /// Tells the readers of a key to drop it, and forgets them.
+    fn tell_readers(&mut self, name: &[u8], by: Option<u64>) {
+        for id in self.tracking.readers.take(name) {
+            let hears = |it: &Tracker| it.mode != Mode::Broadcast && !(it.no_loop && by == Some(id));
+            if self.tracker(id).is_some_and(hears) {
+                self.send_invalidation(id, Some(&[name]));
+            }
+        }
+    }
+
+    fn tracker(&self, id: u64) -> Option<&Tracker> {
+        self.clients.get(*self.tracking.clients.get(&id)?)?.tracker()
+    }
+
+    fn invalidate_all(&mut self) {
+        self.tracking.readers.clear();
+        let ids: Vec<u64> = self.tracking.clients.keys().copied().collect();
+        ids.into_iter().for_each(|id| self.send_invalidation(id, None));
+    }
+
+    /// Gives up at most `count` keys while there are more than `tracking-table-max-keys`.
+    fn shed_keys(&mut self, count: usize) {
+        for _ in 0..count {
+            if !self.tracks_too_many() {
+                return;
+            }
+            let Some(name) = self.tracking.readers.next_in_turn() else { return };
+            self.tell_readers(&name, None);
+        }
+    }
+
+    /// Whether keys are still to be given up.
+    pub(in crate::server) fn tracks_too_many(&self) -> bool {
+        self.tracking.readers.exceed(self.tunables.tracked_keys)
+    }
+
+    /// Called at the end of a tick, before replies are held. Sends all invalidations that are due.
+    pub(in crate::server) fn send_invalidations(&mut self) {
+        self.invalidate_changed(None);
+        let supply = self.supply();
+        let before = std::mem::replace(&mut self.tracking.supply, supply);
+        if before != supply && before != Supply::Cut {
+            self.invalidate_all(); // nobody may tell the clients of the next changes
+        }
+        self.shed_keys(10 * SHED);
+        for (written, listeners) in self.tracking.prefixes.take_written() {
+            for id in listeners {
+                let own = self.tracker(id).is_some_and(|tracker| tracker.no_loop).then_some(id);
+                let others = written.iter().filter(|(_, by)| own.is_none() || **by != own);
+                let keys: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
+                if !keys.is_empty() {
+                    self.send_invalidation(id, Some(&keys));
+                }
+            }
+        }
+        for id in std::mem::take(&mut self.tracking.behind) {
+            self.send_invalidation(id, None);
+        }
+    }
+
+    fn supply(&self) -> Supply {
+        match self.replication.link() {
+            Some(link) if link.client().is_some() => Supply::Following(link.generation),
+            None if self.routing.may_write() && !self.shard.isolated() => Supply::Leading,
+            _ => Supply::Cut,
+        }
+    }
+
+    /// The slots of the shard that this node is a member of.
+    fn own_slots(&self) -> SlotSet {
+        let me = self.routing.id();
+        let own = self.routing.shards().find(|config| config.member(me).is_some());
+        let Some(shard) = own.map(|config| config.shard) else { return SlotSet::default() };
+        (0..SLOT_COUNT).filter(|slot| self.routing.owner(*slot) == Some(shard)).collect()
+    }
+
+    /// Called after a change of slots. Invalidates the keys of slots that have left, whether these keys exist or not.
+    pub(in crate::server) fn invalidate_foreign_keys(&mut self) {
+        if !self.tracking.is_used() {
+            return;
+        }
+        let own = self.own_slots();
+        let left = std::mem::replace(&mut self.tracking.slots, own).without(&self.tracking.slots);
+        if left.is_empty() {
+            return;
+        }
+        for name in self.tracking.readers.keys_where(|name| left.contains(key_slot(name))) {
+            self.tell_readers(&name, None);
+        }
+        // The keys of clients with prefixes are not known.
+        let listens = |id: &u64| self.tracker(*id).is_some_and(|tracker| tracker.mode == Mode::Broadcast);
+        let ids: Vec<u64> = self.tracking.clients.keys().copied().filter(listens).collect();
+        ids.into_iter().for_each(|id| self.send_invalidation(id, None));
+    }
+}

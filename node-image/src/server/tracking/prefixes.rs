@@ -1,0 +1,90 @@
+//! Which clients hear of all keys that begin with a prefix (`BCAST`), and the keys that they are still to be told.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Changed keys, each with the id of the client that changed it. `None` stands for several clients, or for the node.
+pub(super) type Written = BTreeMap<Box<[u8]>, Option<u64>>;
+
+/// The listeners of each prefix.
+#[derive(Debug, Default)]
+pub(super) struct Prefixes {
+    listeners: BTreeMap<Arc<[u8]>, BTreeSet<u64>>,
+    written: BTreeMap<Arc<[u8]>, Written>,
+}
+
+impl Prefixes {
+    /// The number of prefixes.
+    pub(super) fn len(&self) -> usize {
+        self.listeners.len()
+    }
+
+    pub(super) fn add(&mut self, prefix: &Arc<[u8]>, id: u64) {
+        self.listeners.entry(Arc::clone(prefix)).or_default().insert(id);
+    }
+
+    pub(super) fn remove(&mut self, prefix: &[u8], id: u64) {
+        if let Some(ids) = self.listeners.get_mut(prefix) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.listeners.remove(prefix);
+            }
+        }
+    }
+
+    /// Records a changed key for each prefix that it begins with.
+    pub(super) fn note(&mut self, key: &[u8], by: Option<u64>) {
+        // All prefixes that are still to be found are prefixes of `rest`.
+        let mut rest = Some(key);
+        while let Some(end) = rest
+            && let Some((prefix, _)) =
+                self.listeners.range::<[u8], _>((Bound::Unbounded, Bound::Included(end))).next_back()
+        {
+            let common = prefix.iter().zip(key).take_while(|(a, b)| a == b).count();
+            if common < prefix.len() {
+                rest = key.get(..common);
+                continue;
+            }
+            let writer = self.written.entry(Arc::clone(prefix)).or_default().entry(key.into()).or_insert(by);
+            *writer = writer.filter(|_| *writer == by);
+            rest = common.checked_sub(1).and_then(|shorter| key.get(..shorter));
+        }
+    }
+
+    /// The keys that were recorded since the last call, by prefix, and the listeners of that prefix.
+    pub(super) fn take_written(&mut self) -> Vec<(Written, Vec<u64>)> {
+        let listeners = |prefix: &[u8]| self.listeners.get(prefix).into_iter().flatten().copied().collect();
+        let written = std::mem::take(&mut self.written);
+        written.into_iter().map(|(prefix, keys)| (keys, listeners(&prefix))).collect()
+    }
+}
+
+/// A member of `prefixes` that begins with `new`, or with which `new` begins. No two members may overlap like that.
+pub(super) fn overlap<'a>(prefixes: &'a BTreeSet<Arc<[u8]>>, new: &[u8]) -> Option<&'a [u8]> {
+    let before = prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(new))).next_back();
+    let after = prefixes.range::<[u8], _>((Bound::Included(new), Bound::Unbounded)).next();
+    let found = before.filter(|it| new.starts_with(it)).or(after.filter(|it| it.starts_with(new)));
+    found.map(AsRef::as_ref)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_reaches_the_listeners_of_all_its_prefixes_and_no_others() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut word = || -> Arc<[u8]> { (0..random.usize(..5)).map(|_| random.u8(..3)).collect() };
+        for _ in 0..500 {
+            let (all, key) = ((0..12).map(|id| (id, word())).collect::<Vec<_>>(), word());
+            let mut prefixes = Prefixes::default();
+            all.iter().for_each(|(id, prefix)| prefixes.add(prefix, *id));
+            prefixes.note(&key, None);
+            let mut told: Vec<u64> = prefixes.take_written().into_iter().flat_map(|(_, ids)| ids).collect();
+            told.sort_unstable();
+            let expected = all.iter().filter(|(_, prefix)| key.starts_with(prefix)).map(|(id, _)| *id);
+            assert_eq!(told, expected.collect::<Vec<_>>());
+        }
+    }
+}

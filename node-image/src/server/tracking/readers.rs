@@ -1,0 +1,111 @@
+//! Which clients may have a key in their caches, because they have read it.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// A name counts as one more key for each of so many bytes, so that the limit on keys also bounds the memory.
+const BYTES_OF_A_KEY: usize = 1024;
+
+/// The ids of the readers of each key. A tree grows without pauses, and its keys can be given up in turn.
+#[derive(Debug, Default)]
+pub(super) struct Readers {
+    /// The ids are sorted. Some may belong to clients that have gone.
+    keys: BTreeMap<Box<[u8]>, Vec<u64>>,
+    items: usize,
+    weight: usize,
+    /// The key that was given up last.
+    hand: Box<[u8]>,
+}
+
+fn weight(key: &[u8]) -> usize {
+    1 + key.len() / BYTES_OF_A_KEY
+}
+
+impl Readers {
+    /// The number of keys.
+    pub(super) fn keys(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// The number of readers of all keys together.
+    pub(super) fn items(&self) -> usize {
+        self.items
+    }
+
+    /// Adds a reader. Before the list of a key grows, it loses the ids for which `exists` is false.
+    pub(super) fn add(&mut self, key: &[u8], id: u64, exists: impl Fn(u64) -> bool) {
+        let Some(ids) = self.keys.get_mut(key) else {
+            self.keys.insert(key.into(), vec![id]);
+            self.items += 1;
+            self.weight += weight(key);
+            return;
+        };
+        if ids.binary_search(&id).is_ok() {
+            return;
+        }
+        self.items -= ids.len();
+        if ids.len() == ids.capacity() {
+            ids.retain(|id| exists(*id));
+        }
+        ids.insert(ids.partition_point(|other| *other < id), id);
+        self.items += ids.len();
+    }
+
+    /// Removes a key, and returns its readers.
+    pub(super) fn take(&mut self, key: &[u8]) -> Vec<u64> {
+        let Some(ids) = self.keys.remove(key) else { return Vec::new() };
+        self.items -= ids.len();
+        self.weight -= weight(key);
+        ids
+    }
+
+    /// Whether there are more than `most` keys; 0 means no limit.
+    pub(super) fn exceed(&self, most: usize) -> bool {
+        most > 0 && self.weight > most
+    }
+
+    /// The next key to give up. All keys have their turn in the order of their names.
+    pub(super) fn next_in_turn(&mut self) -> Option<Box<[u8]>> {
+        let mut later = self.keys.range::<[u8], _>((Bound::Excluded(&*self.hand), Bound::Unbounded));
+        let (key, _) = later.next().or_else(|| self.keys.first_key_value())?;
+        self.hand = key.get(..BYTES_OF_A_KEY).unwrap_or(key).into();
+        Some(key.clone())
+    }
+
+    /// The keys for which `wanted` is true.
+    pub(super) fn keys_where(&self, wanted: impl Fn(&[u8]) -> bool) -> Vec<Box<[u8]>> {
+        self.keys.keys().filter(|key| wanted(key)).cloned().collect()
+    }
+
+    /// Forgets all keys. Many are freed on a separate thread.
+    pub(super) fn clear(&mut self) {
+        const MANY: usize = 10_000;
+        let old = std::mem::take(self);
+        if old.keys() > MANY {
+            // Without a thread the closure is dropped here, and the keys with it.
+            let _ = std::thread::Builder::new().name("kv-lazy-free".into()).spawn(move || drop(old));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readers_that_have_gone_do_not_pile_up() {
+        let mut readers = Readers::default();
+        (1..1000).for_each(|id| readers.add(b"key", id, |other| other == 1));
+        assert!(readers.items() < 10);
+        let ids = readers.take(b"key");
+        assert!(ids.contains(&1) && ids.contains(&999));
+        assert_eq!((readers.keys(), readers.items()), (0, 0));
+    }
+
+    #[test]
+    fn a_long_name_counts_as_several_keys() {
+        let mut readers = Readers::default();
+        readers.add(&[0; 10 * BYTES_OF_A_KEY], 1, |_| true);
+        assert!(readers.exceed(10) && !readers.exceed(11) && !readers.exceed(0));
+    }
+}
