@@ -3,7 +3,8 @@
 use super::data::invalid_expire;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::{Expire, ExpiryMode, Usage};
+use crate::keyspace::value::Hash;
+use crate::keyspace::{Expire, ExpiryMode, Usage, ValueRef};
 use crate::rdb::dump;
 
 data_commands! { Generic;
@@ -13,9 +14,9 @@ data_commands! { Generic;
 }
 
 fn dump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let at = ctx.at();
+    let (at, dialect) = (ctx.at(), ctx.keyspace.dialect());
     match ctx.keyspace.use_key(at, args.at(1)) {
-        Some(entry) => ctx.reply.bulk(&dump::dump(entry.value)),
+        Some(entry) => ctx.reply.bulk(&dump::dump_in(dialect, entry.value)),
         None => ctx.reply.nil(),
     }
     Ok(())
@@ -89,8 +90,10 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.effects.changed(1);
     // Replicas may be a Redis of another version. If not all versions read the payload, the value is dumped again in
     // the common form.
-    let common = match ctx.keyspace.find(at, key) {
-        Some(entry) if !restored.is_common => Some(dump::dump(entry.value)),
+    let common = match ctx.keyspace.find(at, key).map(|entry| entry.value) {
+        // No form of these is common, so the times follow as commands.
+        Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0 => Some(dump::dump_without_times(hash)),
+        Some(value) if !restored.is_common => Some(dump::dump(value)),
         _ => None,
     };
     let time = expire_at.to_string();
@@ -98,6 +101,11 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let mut effect: Vec<&[u8]> = vec![b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
     effect.extend(args.from(4).iter().filter(|word| !is_flag(word)));
     ctx.effects.replicate(&effect);
+    for (time, field) in
+        ctx.keyspace.peek_as::<Hash>(at, key).ok().flatten().into_iter().flat_map(Hash::expiring)
+    {
+        ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
+    }
     Ok(())
 }
 

@@ -19,7 +19,7 @@ data_commands! { Generic;
 
 /// The conditions under which EXPIRE and related commands have an effect.
 #[derive(Debug, Default)]
-struct Conditions {
+pub(super) struct Conditions {
     nx: bool,
     xx: bool,
     gt: bool,
@@ -27,9 +27,10 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn parse(args: Args<'_>) -> Result<Self, CommandError> {
+    /// Reads the arguments from the fourth on, up to the index `end`.
+    pub(super) fn parse(args: Args<'_>, end: usize) -> Result<Self, CommandError> {
         let mut conditions = Self::default();
-        for index in 3..args.len() {
+        for index in 3..end {
             let flag = if args.is(index, "NX") {
                 &mut conditions.nx
             } else if args.is(index, "XX") {
@@ -56,7 +57,7 @@ impl Conditions {
     }
 
     /// Whether a key that expires at `current` (0: never) may get the expiry `time`.
-    fn allow(&self, current: i64, time: i64) -> bool {
+    pub(super) fn allow(&self, current: i64, time: i64) -> bool {
         !(self.nx && current != 0
             || self.xx && current == 0
             || self.gt && (current == 0 || time <= current)
@@ -66,7 +67,7 @@ impl Conditions {
 
 fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> CommandResult {
     let key = args.at(1);
-    let conditions = Conditions::parse(args)?;
+    let conditions = Conditions::parse(args, args.len())?;
     let scale = if seconds { 1000 } else { 1 };
     let base = i64::try_from(base).unwrap_or(i64::MAX);
     let time = args.integer(2)?.checked_mul(scale).and_then(|time| time.checked_add(base));

@@ -1,11 +1,12 @@
 //! Hashes.
 
 use super::decimal::{NoSum, sum};
+use super::field_expiry::counted_fields;
 use super::sample;
 use super::scan::{Own, ScanOptions};
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::value::{Hash, Text};
+use crate::keyspace::value::{Hash, Text, Unexpired};
 use crate::resp::{Protocol, parse_i64};
 
 data_commands! { Hash;
@@ -35,6 +36,7 @@ fn set_fields(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<usize, CommandError> 
     }
     let pairs = args.from(2).chunks_exact(2);
     let changes = pairs.len();
+    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.from(2).iter().copied().step_by(2));
     let added = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
         let pairs = pairs.filter_map(|pair| Some((pair.first()?, pair.get(1)?)));
         pairs.filter(|(field, value)| hash.set(field, value)).count()
@@ -56,6 +58,7 @@ fn hmset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hsetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.get(2).into_iter());
     let set = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
         hash.get(args.at(2)).is_none() && hash.set(args.at(2), args.at(3))
     })?;
@@ -65,13 +68,13 @@ fn hsetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     ctx.reply.bulk_or_nil(hash.and_then(|hash| hash.get(args.at(2))).as_deref());
     Ok(())
 }
 
 fn hmget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     let fields = args.from(2);
     ctx.reply.array(fields.len());
     for field in fields {
@@ -81,9 +84,9 @@ fn hmget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hgetall(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
-    ctx.reply.map(hash.map_or(0, Hash::len));
-    for (field, value) in hash.into_iter().flat_map(Hash::iter) {
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+    ctx.reply.map(hash.map_or(0, Unexpired::count));
+    for (field, value) in hash.into_iter().flat_map(Unexpired::iter) {
         ctx.reply.bulk(&field);
         ctx.reply.bulk(&value);
     }
@@ -91,20 +94,21 @@ fn hgetall(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hkeys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
-    ctx.reply.array(hash.map_or(0, Hash::len));
-    hash.into_iter().flat_map(Hash::iter).for_each(|(field, _)| ctx.reply.bulk(&field));
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+    ctx.reply.array(hash.map_or(0, Unexpired::count));
+    hash.into_iter().flat_map(Unexpired::iter).for_each(|(field, _)| ctx.reply.bulk(&field));
     Ok(())
 }
 
 fn hvals(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
-    ctx.reply.array(hash.map_or(0, Hash::len));
-    hash.into_iter().flat_map(Hash::iter).for_each(|(_, value)| ctx.reply.bulk(&value));
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+    ctx.reply.array(hash.map_or(0, Unexpired::count));
+    hash.into_iter().flat_map(Unexpired::iter).for_each(|(_, value)| ctx.reply.bulk(&value));
     Ok(())
 }
 
 fn hdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.from(2).iter().copied());
     let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
         args.from(2).iter().filter(|field| hash.remove(field)).count()
     })?;
@@ -119,13 +123,9 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if !args.is(2, "FIELDS") {
         return Err(CommandError::Syntax);
     }
-    let fields = args.from(4);
-    if usize::try_from(args.integer(3)?) != Ok(fields.len()) {
-        return Err(CommandError::text(
-            "ERR numfields should be greater than 0 and match the provided number of fields",
-        ));
-    }
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
+    let fields = counted_fields(args, 2, 1)?;
+    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), fields.iter().copied());
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     let found: Vec<Option<Box<[u8]>>> = fields.iter().map(|field| Some(hash?.get(field)?.into())).collect();
     ctx.reply.array(found.len());
     found.iter().for_each(|value| ctx.reply.bulk_or_nil(value.as_deref()));
@@ -139,14 +139,15 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Fields that have expired count until they are removed, as in Redis and Valkey.
 fn hlen(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let len = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?.map_or(0, Hash::len);
+    let len = ctx.keyspace.read_hash(ctx.at(), args.at(1))?.map_or(0, |hash| hash.whole().len());
     ctx.reply.count(len);
     Ok(())
 }
 
 fn field_len(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<Option<usize>, CommandError> {
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     Ok(hash.and_then(|hash| hash.get(args.at(2))).map(|value| value.len()))
 }
 
@@ -162,18 +163,22 @@ fn hexists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// The value of a field that is about to be incremented, and when it expires.
+fn counter<'a>(hash: Option<Unexpired<'a>>, field: &[u8]) -> (Text<'a>, u64) {
+    hash.and_then(|hash| hash.get_expiring(field)).unwrap_or((Text::Bytes(b"0"), 0))
+}
+
 fn hincrby(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (key, field, by) = (args.at(1), args.at(2), args.integer(3)?);
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), key)?;
-    let before = match hash.and_then(|hash| hash.get(field)) {
-        Some(value) => parse_i64(&value).ok_or(CommandError::text("ERR hash value is not an integer"))?,
-        None => 0,
-    };
+    let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
+    let (before, expire_at) = counter(hash, field);
+    let before = parse_i64(&before).ok_or(CommandError::text("ERR hash value is not an integer"))?;
     let overflow = || CommandError::text("ERR increment or decrement would overflow");
     let after = before.checked_add(by).ok_or_else(overflow)?;
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(after).as_bytes();
-    ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| hash.set(field, digits))?;
+    ctx.keyspace.lapse_if_due(ctx.at(), key, std::iter::once(field));
+    ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, digits, expire_at))?;
     ctx.effects.changed(1);
     ctx.reply.integer(after);
     Ok(())
@@ -184,26 +189,41 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if args.float(3)?.is_infinite() {
         return Err(CommandError::text("ERR value is NaN or Infinity"));
     }
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), key)?;
-    let before = hash.and_then(|hash| hash.get(field)).unwrap_or(Text::Bytes(b"0"));
+    let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
+    let (before, expire_at) = counter(hash, field);
     let after = sum(&before, args.at(3)).map_err(|error| match error {
         NoSum::First => CommandError::text("ERR hash value is not a float"),
         NoSum::Second => CommandError::NotFloat,
         NoSum::NotFinite => CommandError::text("ERR increment would produce NaN or Infinity"),
     })?;
-    ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| hash.set(field, after.as_bytes()))?;
+    ctx.keyspace.lapse_if_due(ctx.at(), key, std::iter::once(field));
+    ctx.keyspace
+        .upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, after.as_bytes(), expire_at))?;
     ctx.effects.changed(1);
     // Replicates the result, so that a replica with other arithmetic gets the same value.
-    ctx.effects.replicate(&[b"HSET", key, field, after.as_bytes()]);
+    if expire_at == 0 {
+        ctx.effects.replicate(&[b"HSET", key, field, after.as_bytes()]);
+    } else {
+        let time = expire_at.to_string();
+        ctx.effects.replicate(&[
+            b"HSETEX",
+            key,
+            b"PXAT",
+            time.as_bytes(),
+            b"FIELDS",
+            b"1",
+            field,
+            after.as_bytes(),
+        ]);
+    }
     ctx.reply.bulk(after.as_bytes());
     Ok(())
 }
 
 fn hrandfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if args.len() == 2 {
-        let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
-        let field = hash.and_then(|hash| hash.nth(ctx.random.usize(..hash.len().max(1))));
-        ctx.reply.bulk_or_nil(field.as_ref().map(|(field, _)| &**field));
+        let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+        ctx.reply.bulk_or_nil(hash.and_then(|hash| hash.random(ctx.random)).as_deref());
         return Ok(());
     }
     let count = sample::count(args, 2)?;
@@ -214,8 +234,8 @@ fn hrandfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if with_values && count > i64::MAX / 2 {
         return Err(CommandError::text("ERR value is out of range"));
     }
-    let hash = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))?;
-    let picked = sample::pick(ctx.random, hash.map_or(0, Hash::len), count);
+    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+    let picked = sample::pick(ctx.random, hash.map_or(0, Unexpired::count), count);
     let paired = with_values && ctx.reply.protocol() == Protocol::Resp3;
     ctx.reply.array(if with_values && !paired { picked.len() * 2 } else { picked.len() });
     for (field, value) in hash.map(|hash| hash.pick(&picked)).unwrap_or_default() {
@@ -232,7 +252,7 @@ fn hrandfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 fn hscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let cursor = ScanOptions::cursor(args, 2)?;
-    let Some(hash) = ctx.keyspace.read::<Hash>(ctx.at(), args.at(1))? else {
+    let Some(hash) = ctx.keyspace.read_hash(ctx.at(), args.at(1))? else {
         ctx.reply_scan::<&[u8]>(0, &[]);
         return Ok(());
     };

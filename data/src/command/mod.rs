@@ -13,6 +13,7 @@ mod dump;
 mod effects;
 mod error;
 mod expire;
+mod field_expiry;
 mod geo;
 mod geohash;
 pub mod glob;
@@ -54,6 +55,7 @@ pub const COMMANDS: &[&[CommandSpec<DataHandler>]] = &[
     expire::COMMANDS,
     scan::COMMANDS,
     hashes::COMMANDS,
+    field_expiry::COMMANDS,
     lists::COMMANDS,
     sets::COMMANDS,
     zsets::COMMANDS,

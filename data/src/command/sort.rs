@@ -7,7 +7,7 @@ use kv_core::slot::key_slot;
 
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::value::{End, Hash, List};
+use crate::keyspace::value::{End, List};
 use crate::keyspace::{Expire, ValueRef};
 use crate::resp::parse_f64;
 
@@ -51,7 +51,7 @@ impl<'a> Pattern<'a> {
         let (at, key) = (ctx.at(), [before, element, after].concat());
         match field {
             Some(field) => {
-                let hash = ctx.keyspace.read::<Hash>(at, &key).ok()??;
+                let hash = ctx.keyspace.read_hash(at, &key).ok()??;
                 hash.get(field).map(|value| value.into())
             }
             None => ctx.keyspace.read_str(at, &key).ok()?.map(Into::into),

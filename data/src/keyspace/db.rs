@@ -4,11 +4,12 @@ use arrayvec::ArrayVec;
 use foldhash::quality::RandomState;
 use kv_core::slot::{SLOT_COUNT, Slot};
 
+use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
 use super::page::NewValue;
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
-use super::value::Value;
+use super::value::{Value, ValueRef};
 use super::{MOST_WARMED, WriteObserver};
 
 /// The slot and the hash of a key, which may not exist.
@@ -39,6 +40,8 @@ pub(super) struct Db {
     occupied: SlotBitmap,
     /// Slots with keys that can expire.
     pub(super) expiring: SlotBitmap,
+    /// The keys of hashes whose fields expire, each with the time of its first one.
+    pub(super) hashes: Deadlines,
     len: usize,
     expiring_len: usize,
     memory: usize,
@@ -51,6 +54,7 @@ impl Default for Db {
             hasher: RandomState::default(),
             occupied: SlotBitmap::default(),
             expiring: SlotBitmap::default(),
+            hashes: Deadlines::default(),
             len: 0,
             expiring_len: 0,
             memory: 0,
@@ -69,7 +73,7 @@ impl Db {
 
     /// Bytes that keys and values take.
     pub(super) fn memory(&self) -> usize {
-        self.memory
+        self.memory + self.hashes.memory()
     }
 
     pub(super) fn slot(&self, slot: Slot) -> Option<&SlotTable> {
@@ -162,9 +166,14 @@ impl Db {
         seen: Seen<'_>,
         address: Address,
         place: Place,
+        key: &[u8],
         change: impl FnOnce(&mut Value) -> R,
     ) -> Option<R> {
-        self.change(seen, address.slot, |table, watch| table.change_object(watch, place, change))?
+        let change = |value: &mut Value| (value.first_expiry(), change(value), value.first_expiry());
+        let (before, result, after) =
+            self.change(seen, address.slot, |table, watch| table.change_object(watch, place, change))??;
+        self.hashes.change(key, before, after);
+        Some(result)
     }
 
     /// Sets the value of a key. `found` is the key's place if it exists. Returns the value that was replaced.
@@ -177,13 +186,33 @@ impl Db {
         value: NewValue<'_>,
         meta: Meta,
     ) -> Option<Gone> {
+        if let Some(place) = found {
+            self.unschedule(address, place);
+        }
+        if let NewValue::Object(value) = &value {
+            self.hashes.change(key, 0, value.first_expiry());
+        }
         self.change(seen, address.slot, |table, watch| {
             table.insert(watch, address.hash, found, key, value, meta)
         })?
     }
 
     pub(super) fn remove(&mut self, seen: Seen<'_>, address: Address, place: Place) -> Option<Gone> {
+        self.unschedule(address, place);
         self.change(seen, address.slot, |table, watch| table.remove(watch, place))?
+    }
+
+    /// Called before the value at a place goes. Its fields need not expire any more.
+    #[inline]
+    fn unschedule(&mut self, address: Address, place: Place) {
+        if self.hashes.len() > 0
+            && let Some(entry) = self.slot(address.slot).and_then(|table| table.entry(place))
+            && let ValueRef::Hash(hash) = entry.value
+            && hash.first_expiry() != 0
+        {
+            let (key, before) = (entry.key.to_vec(), hash.first_expiry());
+            self.hashes.change(&key, before, 0);
+        }
     }
 
     /// Sets when `key` expires, and returns when it expired before.

@@ -48,7 +48,7 @@ impl Keyspace {
             self.watches.touch(at.db, key, Change::Written);
         }
         let Some((db, seen)) = self.writable(at.db) else { return Ok(None) };
-        let changed = db.change_object(seen, address, place, |value| {
+        let changed = db.change_object(seen, address, place, key, |value| {
             let result = T::of_mut(value).map(change);
             (result, value.is_empty_collection())
         });
@@ -113,7 +113,7 @@ impl Keyspace {
         let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
         let mut change = Some(change);
         let changed =
-            db.change_object(seen, address, place, |value| Some((change.take()?)(Str::of_mut(value)?)));
+            db.change_object(seen, address, place, key, |value| Some((change.take()?)(Str::of_mut(value)?)));
         if let Some(result) = changed {
             return result.ok_or(WrongType);
         }

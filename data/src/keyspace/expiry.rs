@@ -130,11 +130,11 @@ impl Keyspace {
         u64::try_from(sum / count.max(1)).unwrap_or(u64::MAX)
     }
 
-    /// Whether [`Keyspace::take_expired`] would return any key.
+    /// Whether [`Keyspace::take_expired`] or [`Keyspace::take_lapsed`] would return anything.
     #[inline]
     #[must_use]
     pub fn has_expired(&self) -> bool {
-        !self.expired.is_empty()
+        !self.expired.is_empty() || !self.lapsed.is_empty()
     }
 
     /// The keys that were removed because they had expired, since the last call. The caller propagates their removal.

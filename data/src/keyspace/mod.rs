@@ -9,10 +9,12 @@
 mod access;
 mod changes;
 mod db;
+mod deadlines;
 mod edit;
 mod entry;
 mod eviction;
 mod expiry;
+mod lapse;
 mod lazy;
 mod lookup;
 mod memo;
@@ -37,6 +39,7 @@ use entry::Meta;
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
+pub use lapse::Lapsed;
 pub use lazy::LazyFree;
 pub use lookup::Lookups;
 use memo::Memo;
@@ -48,6 +51,8 @@ pub use value::{Collection, ValueRef};
 use value::{Str, Value};
 use watch::Watches;
 pub use watch::{Change, Ticket};
+
+use crate::rdb::Dialect;
 
 /// The database and the time of a command.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +93,9 @@ pub struct Keyspace {
     expiry: ExpiryMode,
     expired: Vec<(usize, Box<[u8]>)>,
     expired_total: u64,
+    /// The fields that were removed because they had expired.
+    lapsed: Vec<Lapsed>,
+    dialect: Dialect,
     cursor: ExpiryCursor,
     observer: Option<Box<dyn WriteObserver>>,
     watches: Watches,
@@ -134,6 +142,8 @@ impl Keyspace {
             expiry: ExpiryMode::Delete,
             expired: Vec::new(),
             expired_total: 0,
+            lapsed: Vec::new(),
+            dialect: Dialect::default(),
             cursor: ExpiryCursor::default(),
             observer: None,
             watches: Watches::default(),
@@ -154,6 +164,17 @@ impl Keyspace {
     pub fn tracking_as(mut self, tracking: Tracking) -> Self {
         self.track(tracking);
         self
+    }
+
+    /// The dialect in which snapshots and payloads have hashes whose fields expire.
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
+    /// Sets the dialect for snapshots that begin from now on, and for payloads.
+    pub fn set_dialect(&mut self, dialect: Dialect) {
+        self.dialect = dialect;
     }
 
     /// How many databases there are.
@@ -527,6 +548,7 @@ impl Keyspace {
         self.dbs = loaded.dbs;
         self.dbs.resize_with(databases, || None);
         self.expired.clear();
+        self.lapsed.clear();
         self.cursor = ExpiryCursor::default();
     }
 

@@ -3,17 +3,17 @@
 //!
 //! Source: `createDumpPayload` and `verifyDumpPayload` of Redis.
 
-use super::reader::{Builder, collection};
+use super::reader::{Builder, collection, skip_key_meta};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
-use super::{CRC, Dialect, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};
+use super::{CRC, Dialect, Layout, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};
 use crate::keyspace::ValueRef;
-use crate::keyspace::value::Value;
+use crate::keyspace::value::{Hash, Value};
 
 /// Why a payload is refused. The texts begin like those of Redis.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// The payload was cut or changed, or comes from a newer server.
+    /// The payload was cut or changed.
     #[error("ERR DUMP payload version or checksum are wrong")]
     Footer,
     /// The value is not valid.
@@ -22,6 +22,9 @@ pub enum PayloadError {
     /// The value has a type that does not exist here.
     #[error("ERR Bad data format: {0} is not supported")]
     Unsupported(&'static str),
+    /// The value has a type of a newer server.
+    #[error("ERR Bad data format: type {0} is not supported")]
+    UnknownType(u8),
 }
 
 /// A value that was read from a payload.
@@ -36,10 +39,25 @@ pub struct Restored {
 /// The payload of a value.
 #[must_use]
 pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
+    dump_in(Dialect::default(), value)
+}
+
+/// The payload of a value. The dialect matters only for a hash whose fields expire.
+#[must_use]
+pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
+    let (mut piece, layout) = (Piece::default(), Layout::of(value, dialect));
+    piece.bytes.push(kind_of(value, layout));
+    piece.value(value, layout);
+    seal(piece.bytes, layout.version())
+}
+
+/// The payload of a hash as if none of its fields expired.
+#[must_use]
+pub(crate) fn dump_without_times(hash: &Hash) -> Vec<u8> {
     let mut piece = Piece::default();
-    piece.bytes.push(kind_of(value));
-    piece.value(value);
-    seal(piece.bytes)
+    piece.bytes.push(kind::HASH);
+    piece.value(ValueRef::Hash(hash), Layout::PLAIN);
+    seal(piece.bytes, WRITTEN_VERSION)
 }
 
 /// The payload of libraries of functions, as `FUNCTION DUMP` gives it.
@@ -47,12 +65,12 @@ pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
 pub fn dump_libraries(texts: &[Text]) -> Vec<u8> {
     let mut piece = Piece::default();
     piece.libraries(texts);
-    seal(piece.bytes)
+    seal(piece.bytes, WRITTEN_VERSION)
 }
 
 /// Ends a payload with the version of the format and the checksum.
-fn seal(mut payload: Vec<u8>) -> Vec<u8> {
-    payload.extend_from_slice(&WRITTEN_VERSION.to_le_bytes());
+fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
+    payload.extend_from_slice(&version.to_le_bytes());
     let checksum = CRC.checksum(&payload);
     payload.extend_from_slice(&checksum.to_le_bytes());
     payload
@@ -63,8 +81,7 @@ fn unseal(payload: &[u8]) -> Result<(&[u8], u16), PayloadError> {
     let (body, checksum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (value, version) = body.split_last_chunk().ok_or(PayloadError::Footer)?;
     let version = u16::from_le_bytes(*version);
-    let known = [Dialect::REDIS, Dialect::VALKEY].iter().any(|dialect| dialect.versions.contains(&version));
-    if !known || CRC.checksum(body) != u64::from_le_bytes(*checksum) {
+    if version == 0 || CRC.checksum(body) != u64::from_le_bytes(*checksum) {
         return Err(PayloadError::Footer);
     }
     Ok((value, version))
@@ -97,7 +114,7 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
 pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
     let (mut value, version) = unseal(payload)?;
     let mut source = Source::new(&mut value);
-    let read = read(&mut source);
+    let read = read(&mut source, version);
     source.settle();
     match read {
         // No key may hold an empty collection.
@@ -108,15 +125,22 @@ pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
         Err(RdbErrorKind::UnsupportedType { kind, .. }) if kind::is_known(kind) => {
             Err(PayloadError::Unsupported(kind::describe(kind)))
         }
+        Err(RdbErrorKind::UnsupportedType { kind, .. }) if version > WRITTEN_VERSION => {
+            Err(PayloadError::UnknownType(kind))
+        }
         Err(_) => Err(PayloadError::Data),
     }
 }
 
-fn read(source: &mut Source<&mut &[u8]>) -> Result<Value, RdbErrorKind> {
+fn read(source: &mut Source<&mut &[u8]>, version: u16) -> Result<Value, RdbErrorKind> {
     let mut text = Vec::new();
-    let value = match source.byte().map_err(|error| error.kind)? {
+    let mut first = source.byte().map_err(|error| error.kind)?;
+    if (first, Dialect::of(version)) == (opcode::KEY_META, Dialect::Redis) {
+        first = skip_key_meta(source).and_then(|()| source.byte()).map_err(|error| error.kind)?;
+    }
+    let value = match first {
         kind::STRING => source.string(&mut text).map(|()| Value::string(&text)),
-        kind => collection(source, kind, &[], &mut text, &mut Builder::default()),
+        kind => collection(source, (kind, version), &[], &mut text, &mut Builder::default()),
     };
     value.map_err(|error| error.kind)
 }
@@ -157,16 +181,22 @@ mod tests {
     #[test]
     fn what_is_malformed_is_told_apart() {
         assert_eq!(value_of(b"").unwrap_err(), PayloadError::Footer);
-        assert_eq!(value_of(&sealed(b"\x00\x01v", 13)).unwrap_err(), PayloadError::Footer);
-        assert_eq!(value_of(&sealed(b"\x00\x01v", 79)).unwrap_err(), PayloadError::Footer);
-        assert!(value_of(&sealed(b"\x00\x01v", 80)).is_ok());
+        assert_eq!(value_of(&sealed(b"\x00\x01v", 0)).unwrap_err(), PayloadError::Footer);
+        for version in [13, 14, 79, 80, 81] {
+            assert!(value_of(&sealed(b"\x00\x01v", version)).is_ok());
+            assert_eq!(value_of(&sealed(b"\x63\x01v", version)).unwrap_err(), PayloadError::UnknownType(99));
+        }
+        assert!(
+            value_of(&sealed(b"\xf3\x01name\x02\x05\x00\x00\x01v", 13)).is_ok(),
+            "data of a module at the key"
+        );
         for body in [&b""[..], b"\x00", b"\x00\x05v", b"\x00\x01vv", b"\x01\x00", b"\xff", b"\xfa\x01a\x01b"]
         {
             assert_eq!(value_of(&sealed(body, 9)).unwrap_err(), PayloadError::Data, "{body:?}");
         }
         assert_eq!(
-            value_of(&sealed(b"\x16\x00", 11)).unwrap_err(),
-            PayloadError::Unsupported("a hash whose fields expire")
+            value_of(&sealed(b"\x1c\x00", 14)).unwrap_err(),
+            PayloadError::Unsupported("an array of Redis")
         );
     }
 

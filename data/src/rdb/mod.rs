@@ -3,6 +3,7 @@
 //! Source: `rdb.h` and `rdb.c` of Redis. This module opens no files and no sockets.
 
 pub mod dump;
+mod fields;
 mod finish;
 mod load;
 mod lzf;
@@ -16,36 +17,49 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crc::{CRC_64_REDIS, Crc, Table};
 use kv_core::id::Epoch;
 
+pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{Loaded, load, load_after};
 pub use reader::{Content, Item, read};
 pub use writer::{Piece, RdbWriter};
 
-/// The version that is written. It is the oldest one with every type and field that we use, so Redis from 5 on and
-/// every Valkey can read it. (Redis 7.0 refuses version 11.)
+/// The version that is written unless fields of hashes expire. It is the oldest one with every other type and field that we
+/// use, so Redis from 5 on and every Valkey can read it. (Redis 7.0 refuses version 11.)
 pub const WRITTEN_VERSION: u16 = 9;
 
-/// The format of one family of servers. Since Redis 7.2, Redis and Valkey count versions separately, and their newest
-/// types differ.
-struct Dialect {
-    /// The first bytes of the file. The version follows, up to the ninth byte.
-    magic: &'static [u8],
-    /// The versions that can be read.
-    versions: RangeInclusive<u16>,
+/// The format of one family of servers. Up to version 11 they agree. From then on Redis and Valkey count versions
+/// separately, and give different meanings to the same numbers of types and operations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// Redis, and Valkey before 9: versions up to 79.
+    #[default]
+    Redis,
+    /// Valkey from 9 on: versions from 80 on.
+    Valkey,
 }
 
 impl Dialect {
-    /// Redis up to 8, Valkey up to 8, and this program.
-    const REDIS: Self = Self { magic: b"REDIS", versions: 1..=12 };
-    /// Valkey from 9 on.
-    const VALKEY: Self = Self { magic: b"VALKEY", versions: 80..=80 };
+    /// The dialect of a version.
+    fn of(version: u16) -> Self {
+        if version < FIRST_OF_VALKEY { Self::Redis } else { Self::Valkey }
+    }
+
+    /// The first version that has hashes whose fields expire, and the first bytes of its files.
+    fn with_expiring_fields(self) -> (u16, &'static [u8; 9]) {
+        match self {
+            Self::Redis => (12, b"REDIS0012"),
+            Self::Valkey => (FIRST_OF_VALKEY, b"VALKEY080"),
+        }
+    }
 }
+
+/// The first version that begins with `VALKEY` instead of `REDIS`.
+const FIRST_OF_VALKEY: u16 = 80;
 
 /// The checksum at the end of a file: CRC-64 as Redis computes it.
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -55,6 +69,11 @@ const FIRST_WITH_CRC: u16 = 5;
 
 /// Operation codes. They appear in the place of a value's type.
 mod opcode {
+    /// The lowest number that is taken for an operation, known or not.
+    pub const FIRST: u8 = 224;
+    /// In the dialect of Redis.
+    pub const KEY_META: u8 = 243;
+    /// In the dialect of Valkey.
     pub const SLOT_IMPORT: u8 = 243;
     pub const SLOT_INFO: u8 = 244;
     pub const FUNCTION2: u8 = 245;
@@ -91,6 +110,13 @@ mod kind {
     pub const STREAM_2: u8 = 19;
     pub const SET_LISTPACK: u8 = 20;
     pub const STREAM_3: u8 = 21;
+    /// In the dialect of Valkey.
+    pub const HASH_2: u8 = 22;
+    /// From here on the numbers are those of Redis.
+    pub const HASH_METADATA: u8 = 24;
+    pub const HASH_LISTPACK_EX: u8 = 25;
+    pub const STREAM_4: u8 = 26;
+    pub const STREAM_5: u8 = 27;
 
     /// Whether any server has this type.
     pub fn is_known(kind: u8) -> bool {
@@ -103,7 +129,8 @@ mod kind {
     pub fn describe(kind: u8) -> &'static str {
         match kind {
             6 | 7 => "a value of a module",
-            22..=25 => "a hash whose fields expire",
+            22 | 23 => "a hash of a release candidate of Redis 7.4, or a type of a newer Valkey",
+            28 => "an array of Redis",
             _ => UNKNOWN,
         }
     }
@@ -167,10 +194,8 @@ pub enum RdbErrorKind {
     /// This is not a snapshot.
     #[error("it does not begin with REDIS or VALKEY and a version: this is no RDB file")]
     NotRdb,
-    /// The version is newer than this program.
-    #[error(
-        "version {0} is not supported (Redis' 1 to 12 and Valkey's 80 are): it was made by a newer server"
-    )]
+    /// No server has this version after these first bytes.
+    #[error("version {0} is not supported: those of Redis are 1 to 79, those of Valkey begin at 80")]
     Version(u16),
     /// The checksum at the end does not match the content.
     #[error("the checksum is {found:016x} but must be {expected:016x}: the file is corrupt")]
@@ -188,6 +213,9 @@ pub enum RdbErrorKind {
         /// The number of the type in the format.
         kind: u8,
     },
+    /// An operation of a newer server. Its length is not known, so nothing behind it can be read.
+    #[error("operation {0} is not supported: it was written by a newer server")]
+    UnsupportedOperation(u8),
     /// Something else that is not supported.
     #[error("{0} is not supported")]
     Unsupported(&'static str),

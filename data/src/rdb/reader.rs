@@ -5,7 +5,10 @@ use std::io::BufRead;
 use kv_core::id::Epoch;
 
 use super::source::Source;
-use super::{Aux, Dialect, FIRST_WITH_CRC, RdbError, RdbErrorKind, kind, opcode, packed, streams};
+use super::{
+    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, fields, kind, opcode, packed,
+    streams,
+};
 use crate::keyspace::Usage;
 use crate::keyspace::value::{End, Hash, Kind, List, Set, Value, ZSet};
 
@@ -49,6 +52,7 @@ pub fn read(
 ) -> Result<Aux, RdbError> {
     let mut source = Source::new(input);
     let version = header(&mut source)?;
+    let dialect = Dialect::of(version);
     let mut aux = Aux::default();
     let (mut db, mut expire_at, mut usage) = (0, 0, None);
     let (mut key, mut text, mut builder) = (Vec::new(), Vec::new(), Builder::default());
@@ -68,7 +72,11 @@ pub fn read(
                 note_aux(&mut aux, &name, &value);
             }
             opcode::FUNCTION2 => aux.functions.push(source.short_string()?.into()),
-            opcode @ opcode::SLOT_IMPORT..=opcode::RESIZE_DB => {
+            opcode::KEY_META if dialect == Dialect::Redis => {
+                skip_key_meta(&mut source)?;
+                aux.left_out = aux.left_out.saturating_add(1);
+            }
+            opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
                 skip(&mut source, opcode)?;
                 aux.left_out += u32::from(opcode == opcode::MODULE_AUX);
             }
@@ -78,7 +86,13 @@ pub fn read(
                     source.string(&mut text)?;
                     Content::Text(&text)
                 } else {
-                    Content::Collection(collection(&mut source, kind, &key, &mut text, &mut builder)?)
+                    Content::Collection(collection(
+                        &mut source,
+                        (kind, version),
+                        &key,
+                        &mut text,
+                        &mut builder,
+                    )?)
                 };
                 let item = Item { db, key: &key, content, expire_at, usage: usage.take(), aux: &aux };
                 expire_at = 0;
@@ -95,13 +109,13 @@ pub fn read(
 
 fn header<R: BufRead>(source: &mut Source<R>) -> Result<u16, RdbError> {
     let head: [u8; 9] = source.array()?;
-    let dialects = [Dialect::REDIS, Dialect::VALKEY];
-    let found = dialects.iter().find_map(|dialect| Some((dialect, head.strip_prefix(dialect.magic)?)));
-    let Some((dialect, digits)) = found.filter(|(_, digits)| digits.iter().all(u8::is_ascii_digit)) else {
+    let families = [(&b"REDIS"[..], 1..FIRST_OF_VALKEY), (b"VALKEY", FIRST_OF_VALKEY..u16::MAX)];
+    let found = families.iter().find_map(|(magic, versions)| Some((versions, head.strip_prefix(*magic)?)));
+    let Some((versions, digits)) = found.filter(|(_, digits)| digits.iter().all(u8::is_ascii_digit)) else {
         return Err(source.error(RdbErrorKind::NotRdb));
     };
     let version = digits.iter().fold(0, |number, digit| number * 10 + u16::from(digit - b'0'));
-    if !dialect.versions.contains(&version) {
+    if !versions.contains(&version) {
         return Err(source.error(RdbErrorKind::Version(version)));
     }
     Ok(version)
@@ -142,17 +156,21 @@ fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> 
     match opcode {
         opcode::SLOT_INFO => (0..3).try_for_each(|_| source.length().map(drop)),
         opcode::RESIZE_DB => (0..2).try_for_each(|_| source.length().map(drop)),
-        opcode::MODULE_AUX => skip_module_aux(source),
+        opcode::MODULE_AUX => source.length().and_then(|_| skip_module_data(source)),
         opcode::FUNCTION_PRE_GA => {
             Err(source.error(RdbErrorKind::Unsupported("a function of a release candidate of Redis 7")))
         }
         opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished import of slots"))),
-        _ => Err(source.corrupt("an unknown operation")),
+        _ => Err(source.error(RdbErrorKind::UnsupportedOperation(opcode))),
     }
 }
 
-fn skip_module_aux<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
-    source.length()?;
+/// Skips what modules have attached to the next key: for each of them four bytes that name it, and its data.
+pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+    (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source)))
+}
+
+fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
     loop {
         match source.length()? {
             0 => return Ok(()),
@@ -214,7 +232,7 @@ impl Builder {
 /// Reads any value but a string. It may be an empty collection.
 pub(super) fn collection<R: BufRead>(
     source: &mut Source<R>,
-    kind: u8,
+    (kind, version): (u8, u16),
     key: &[u8],
     text: &mut Vec<u8>,
     builder: &mut Builder,
@@ -222,7 +240,15 @@ pub(super) fn collection<R: BufRead>(
     let corrupt =
         |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
     let mut value = match kind {
-        kind::STREAM | kind::STREAM_2 | kind::STREAM_3 => {
+        _ if fields::is_expiring(kind, version) => {
+            let hash = fields::hash(source, kind, text)?;
+            return hash
+                .map(Value::from)
+                .ok_or_else(|| corrupt(source, "the fields and their times do not fit"));
+        }
+        kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5
+            if kind <= kind::STREAM_3 || Dialect::of(version) == Dialect::Redis =>
+        {
             let stream = streams::stream(source, kind, text)?;
             return stream
                 .map(Value::from)

@@ -13,7 +13,7 @@ use crate::keyspace::value::Stream;
 use crate::keyspace::value::stream::{Group, Marks, Node, StreamId};
 
 impl Piece {
-    fn number(&mut self, number: u64) {
+    pub(super) fn number(&mut self, number: u64) {
         self.length(usize::try_from(number).unwrap_or(usize::MAX));
     }
 
@@ -104,7 +104,23 @@ pub(super) fn stream<R: BufRead>(
             return Ok(None);
         }
     }
+    if kind >= kind::STREAM_4 {
+        skip_producers(source, text)?;
+    }
     Ok(Some(stream))
+}
+
+/// Skips what Redis remembers for `XADD ... IDMP`: two limits, the recent entries of each producer, and two counters.
+fn skip_producers<R: BufRead>(source: &mut Source<R>, text: &mut Vec<u8>) -> Result<(), RdbError> {
+    (0..2).try_for_each(|_| source.length().map(drop))?;
+    for _ in 0..source.length()? {
+        source.string(text)?;
+        for _ in 0..source.length()? {
+            source.string(text)?;
+            id(source)?;
+        }
+    }
+    (0..2).try_for_each(|_| source.length().map(drop))
 }
 
 fn id<R: BufRead>(source: &mut Source<R>) -> Result<StreamId, RdbError> {
@@ -127,7 +143,7 @@ fn group<R: BufRead>(source: &mut Source<R>, kind: u8, stream: &Stream) -> Resul
         let name = source.short_string()?;
         let seen_at = u64::from_le_bytes(source.array()?);
         // Older formats lack this time. The time at which the consumer was last seen takes its place.
-        let active_at = if kind == kind::STREAM_3 { u64::from_le_bytes(source.array()?) } else { seen_at };
+        let active_at = if kind >= kind::STREAM_3 { u64::from_le_bytes(source.array()?) } else { seen_at };
         group.see(&name, active_at, active_at != UNKNOWN);
         group.see(&name, seen_at, false);
         for _ in 0..source.length()? {
@@ -135,6 +151,14 @@ fn group<R: BufRead>(source: &mut Source<R>, kind: u8, stream: &Stream) -> Resul
             let Some((delivered_at, deliveries)) = pending.remove(&id) else { return Ok(None) };
             group.give(id, &name, delivered_at, deliveries);
         }
+    }
+    // Entries that were given back (`XNACK`) have no consumer in Redis. Here one with an empty name holds them, so that
+    // they can be claimed at once, as there.
+    for _ in 0..if kind >= kind::STREAM_5 { source.length()? } else { 0 } {
+        let id = StreamId::from_bytes(source.array()?);
+        let Some((delivered_at, deliveries)) = pending.remove(&id) else { return Ok(None) };
+        group.see(b"", delivered_at, false);
+        group.give(id, b"", delivered_at, deliveries);
     }
     // Every pending entry must belong to a consumer.
     Ok(pending.is_empty().then_some(group))

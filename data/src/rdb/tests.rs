@@ -366,15 +366,24 @@ fn errors_say_what_and_where() {
         ),
         (
             b"REDIS0080".to_vec(),
-            "RDB, at byte 9: version 80 is not supported (Redis' 1 to 12 and Valkey's 80 are): it was made by a newer server",
+            "RDB, at byte 9: version 80 is not supported: those of Redis are 1 to 79, those of Valkey begin at 80",
         ),
         (
             one(kind::STREAM_2, b"\0\x01\0\0\0\0\0\0\0\0"),
             "RDB, at byte 21: the value of key \"k\" is corrupt: the parts of a stream do not fit",
         ),
+        (one(7, b""), "RDB, at byte 12: key \"k\" has type 7 (a value of a module), which is not supported"),
         (
-            one(22, b""),
-            "RDB, at byte 12: key \"k\" has type 22 (a hash whose fields expire), which is not supported",
+            b"REDIS0020\x63\x01k".to_vec(),
+            "RDB, at byte 12: key \"k\" has type 99 (unknown), which is not supported",
+        ),
+        (
+            b"VALKEY081\x1a\x01k".to_vec(),
+            "RDB, at byte 12: key \"k\" has type 26 (unknown), which is not supported",
+        ),
+        (
+            b"REDIS0020\xf0".to_vec(),
+            "RDB, at byte 10: operation 240 is not supported: it was written by a newer server",
         ),
         (b"VALKEY080\xf3".to_vec(), "RDB, at byte 10: an unfinished import of slots is not supported"),
         (
@@ -440,5 +449,23 @@ fn redis_reads_what_we_write() {
         ("XACK stream group 30-0", ":0"),
     ] {
         assert_eq!(redis.ask(command), reply, "{command}");
+    }
+}
+
+#[test]
+fn streams_of_redis_8_6_and_8_8_are_read_with_the_keys_behind_them() {
+    let files: [(&[u8], &[&[u8]]); 2] = [
+        (include_bytes!("testdata/redis-8.6.rdb"), &[b"worker", b"worker"]),
+        (include_bytes!("testdata/redis-8.8.rdb"), &[b"", b"worker"]),
+    ];
+    for (file, owners) in files {
+        let keyspace = load(file, 16).unwrap().keyspace;
+        assert_eq!((keyspace.len(0), keyspace.len(1)), (2, 1));
+        let stream = keyspace.peek_as::<Stream>(At { db: 0, now: 0 }, b"events").unwrap().unwrap();
+        let pending = stream.groups().flat_map(|(_, group)| group.pending().values());
+        assert_eq!(
+            (stream.len(), pending.map(|one| &*one.consumer).collect::<Vec<_>>()),
+            (3, owners.to_vec())
+        );
     }
 }

@@ -4,10 +4,10 @@
 //! copying their bytes. Compression and the checksum take longer. A [`Finisher`](super::Finisher) adds them, and can do
 //! so on another thread.
 
-use super::{Aux, Text, WRITTEN_VERSION, kind, lzf, opcode};
+use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Stream};
-use crate::keyspace::{EntryRef, Tracking, Usage, ValueRef};
+use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage, ValueRef};
 
 /// A written part of a snapshot, for a [`Finisher`](super::Finisher).
 #[derive(Debug, Default)]
@@ -60,11 +60,11 @@ impl Piece {
         }
     }
 
-    /// Writes an element of a collection.
+    /// Writes an element of a collection. The time of a field is left out; [`Layout::write`] adds it.
     pub fn element(&mut self, element: Element<'_>) {
         match element {
             Element::One(text) => self.string(text),
-            Element::Pair(field, value) => {
+            Element::Pair(field, value) | Element::Expiring(field, value, _) => {
                 self.string(field);
                 self.string(value);
             }
@@ -89,7 +89,8 @@ impl Piece {
     }
 
     /// Writes a value without its type.
-    pub(super) fn value(&mut self, value: ValueRef<'_>) {
+    pub(super) fn value(&mut self, value: ValueRef<'_>, layout: Layout) {
+        layout.begin(self);
         if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_)) {
             self.length(value.elements());
         }
@@ -97,6 +98,17 @@ impl Piece {
             ValueRef::Str { bytes, .. } => self.string(bytes),
             ValueRef::List(value) => value.iter().for_each(|item| self.element(Element::One(&item))),
             ValueRef::Set(value) => value.iter().for_each(|member| self.element(Element::One(&member))),
+            ValueRef::Hash(value) if layout.kind().is_some() => {
+                for (field, value, time) in value.entries() {
+                    let (field, value) = (&*field, &*value);
+                    let element = if time == 0 {
+                        Element::Pair(field, value)
+                    } else {
+                        Element::Expiring(field, value, time)
+                    };
+                    layout.write(self, element);
+                }
+            }
             ValueRef::Hash(value) => {
                 value.iter().for_each(|(field, value)| self.element(Element::Pair(&field, &value)));
             }
@@ -109,12 +121,12 @@ impl Piece {
 }
 
 /// The type of a value in its plain form.
-pub(super) fn kind_of(value: ValueRef<'_>) -> u8 {
+pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
     match value {
         ValueRef::Str { .. } => kind::STRING,
         ValueRef::List(_) => kind::LIST,
         ValueRef::Set(_) => kind::SET,
-        ValueRef::Hash(_) => kind::HASH,
+        ValueRef::Hash(_) => layout.kind().unwrap_or(kind::HASH),
         ValueRef::ZSet(_) => kind::ZSET_2,
         ValueRef::Stream(_) => kind::STREAM_2,
     }
@@ -126,6 +138,7 @@ pub struct RdbWriter {
     out: Piece,
     db: Option<usize>,
     tracking: Tracking,
+    dialect: Dialect,
     /// When the snapshot was begun, in Unix milliseconds.
     now: u64,
 }
@@ -136,7 +149,7 @@ impl RdbWriter {
     #[must_use]
     pub fn begin(aux: &Aux, tracking: Tracking) -> Self {
         let now = aux.ctime.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(0).saturating_mul(1000);
-        let mut writer = Self { out: Piece::default(), db: None, tracking, now };
+        let mut writer = Self { out: Piece::default(), db: None, tracking, dialect: Dialect::default(), now };
         writer.out.bytes.extend_from_slice(format!("REDIS{WRITTEN_VERSION:04}").as_bytes());
         writer.aux("redis-ver", Some(aux.redis_ver.as_deref().unwrap_or(kv_core::REDIS_VERSION)));
         writer.aux("redis-bits", Some(usize::BITS));
@@ -151,6 +164,25 @@ impl RdbWriter {
         writer
     }
 
+    /// Begins a snapshot of this keyspace as it is now. If any of its fields expire, the snapshot has the keyspace's
+    /// dialect, and the first version with such fields.
+    #[must_use]
+    pub fn begin_for(aux: &Aux, keyspace: &Keyspace) -> Self {
+        let mut writer = Self { dialect: keyspace.dialect(), ..Self::begin(aux, keyspace.tracking()) };
+        if keyspace.has_expiring_fields()
+            && let Some(head) = writer.out.bytes.first_chunk_mut()
+        {
+            *head = *writer.dialect.with_expiring_fields().1;
+        }
+        writer
+    }
+
+    /// How the elements of a value are to be written.
+    #[must_use]
+    pub fn layout(&self, value: ValueRef<'_>) -> Layout {
+        Layout::of(value, self.dialect)
+    }
+
     fn aux(&mut self, name: &str, value: Option<impl ToString>) {
         if let Some(value) = value {
             self.out.bytes.push(opcode::AUX);
@@ -162,7 +194,7 @@ impl RdbWriter {
     /// Writes one key. Keys of one database should follow each other, because each change of database takes some bytes.
     pub fn entry(&mut self, db: usize, entry: &EntryRef<'_>) {
         self.head(db, entry);
-        self.out.value(entry.value);
+        self.out.value(entry.value, self.layout(entry.value));
     }
 
     /// Writes an entry without its value.
@@ -186,7 +218,7 @@ impl RdbWriter {
             }
             None => {}
         }
-        self.out.bytes.push(kind_of(entry.value));
+        self.out.bytes.push(kind_of(entry.value, self.layout(entry.value)));
         self.out.string(entry.key);
     }
 
@@ -196,6 +228,7 @@ impl RdbWriter {
     pub fn head_of(&self, db: usize, entry: &EntryRef<'_>) -> Self {
         let mut head = self.aside();
         head.head(db, entry);
+        self.layout(entry.value).begin(&mut head.out);
         head.out.length(match entry.value {
             ValueRef::Str { bytes, .. } => bytes.len(),
             ValueRef::Stream(stream) => stream.nodes().len(),

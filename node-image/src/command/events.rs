@@ -113,7 +113,10 @@ pub fn of_written(args: Args<'_>, key: &[u8]) -> Vec<Event> {
         "sort" => (Events::LIST, "sortstore"),
         "smove" => (Events::SET, if args.at(1) == key { "srem" } else { "sadd" }),
         "sadd" | "srem" | "spop" | "sinterstore" | "sunionstore" | "sdiffstore" => (Events::SET, name),
-        "hset" | "hmset" | "hsetnx" => (Events::HASH, "hset"),
+        "hset" | "hmset" | "hsetnx" | "hsetex" => (Events::HASH, "hset"),
+        "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => (Events::HASH, "hexpire"),
+        "hgetex" => (Events::HASH, if args.is(2, "persist") { "hpersist" } else { "hexpire" }),
+        "hpersist" => (Events::HASH, name),
         "hdel" | "hgetdel" => (Events::HASH, "hdel"),
         "hincrby" | "hincrbyfloat" => (Events::HASH, name),
         "zadd" => {
@@ -142,6 +145,12 @@ pub fn of_written(args: Args<'_>, key: &[u8]) -> Vec<Event> {
         _ => (Events::GENERIC, name),
     };
     let has_time = |from: usize| ["ex", "px", "exat", "pxat"].into_iter().any(|word| has(from, word));
+    if name == "hsetex" {
+        let mut options = (2..args.len()).take_while(|index| !args.is(*index, "fields"));
+        let expires =
+            options.any(|index| ["ex", "px", "exat", "pxat"].iter().any(|word| args.is(index, word)));
+        return std::iter::once(event).chain(expires.then_some((Events::HASH, "hexpire"))).collect();
+    }
     let expires = match name {
         "setex" | "psetex" => true,
         "set" => has_time(3),

@@ -175,7 +175,11 @@ fn keyspace(server: &Server, text: &mut String) {
         let (keys, expires) = (server.keyspace.len(db), server.keyspace.expiring_len(db));
         if keys > 0 {
             let ttl = server.keyspace.mean_ttl(db, server.clock.unix_ms);
-            line!(text, "db{db}:keys={keys},expires={expires},avg_ttl={ttl}");
+            let hashes = match server.keyspace.expiring_hashes(db) {
+                0 => String::new(),
+                count => format!(",keys_with_volatile_items={count}"),
+            };
+            line!(text, "db{db}:keys={keys},expires={expires},avg_ttl={ttl}{hashes}");
         }
     }
 }

@@ -212,7 +212,8 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 server.tend_failover();
                 return Ok(()); // an acknowledgement is not answered
             }
-            b"getack" | b"version" | b"rdb-filter-only" => {}
+            b"version" => feed.dialect = crate::persist::rdb::Dialect::Valkey,
+            b"getack" | b"rdb-filter-only" => {}
             other => {
                 let other = String::from_utf8_lossy(other).into_owned();
                 return Err(CommandError::text(format!("ERR Unrecognized REPLCONF option: {other}")));

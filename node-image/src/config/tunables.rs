@@ -9,6 +9,7 @@ use kv_core::directive::{OutputLimit, Settings, Value};
 use super::Timing;
 use crate::command::events::Events;
 use crate::keyspace::{LazyFree, Policy, Tracking, value};
+use crate::persist::rdb::Dialect;
 use crate::resp::Limits;
 use crate::server::{EndpointType, Patience};
 
@@ -96,6 +97,8 @@ pub struct Tunables {
     pub slow: Timing,
     /// `notify-keyspace-events`; empty if there are no notifications.
     pub events: Events,
+    /// `kv-rdb-dialect`.
+    pub dialect: Dialect,
     /// `tracking-table-max-keys`; 0 for no limit.
     pub tracked_keys: usize,
     /// The sizes up to which collections keep their compact forms.
@@ -166,6 +169,11 @@ impl Tunables {
             slow: Timing::new(settings),
             events: events(settings.text("notify-keyspace-events")),
             tracked_keys: count("tracking-table-max-keys"),
+            dialect: if settings.text("kv-rdb-dialect") == "valkey" {
+                Dialect::Valkey
+            } else {
+                Dialect::Redis
+            },
             compact: compact_limits(settings),
         }
     }

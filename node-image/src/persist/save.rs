@@ -175,7 +175,7 @@ pub fn save_now(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOption
 
 fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) -> io::Result<()> {
     let mut file = SnapshotFile::create(path, options)?;
-    let mut writer = RdbWriter::begin(aux, keyspace.tracking());
+    let mut writer = RdbWriter::begin_for(aux, keyspace);
     for db in 0..keyspace.databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use kv_core::slot::Slot;
 
 use super::pace;
-use super::rdb::{Aux, Piece, RdbWriter};
+use super::rdb::{Aux, Layout, Piece, RdbWriter};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Part, Stream, Tap};
 use crate::keyspace::{EntryRef, Keyspace, Page, Showing, WriteObserver};
@@ -78,12 +78,12 @@ enum Rest {
 
 impl Rest {
     /// For a collection. Also returns the tap to set in it.
-    fn elements(db: usize, entry: &EntryRef<'_>) -> (Self, Tap) {
+    fn elements(db: usize, entry: &EntryRef<'_>, layout: Layout) -> (Self, Tap) {
         let shown = Arc::new(Mutex::new(Piece::default()));
         let sink = Arc::clone(&shown);
         let sink = Box::new(move |elements: &mut dyn Iterator<Item = Element<'_>>| {
             let mut piece = lock(&sink);
-            elements.for_each(|element| piece.element(element));
+            elements.for_each(|element| layout.write(&mut piece, element));
         });
         let (part, tap) = Part::new(db, entry.key, entry.value.elements(), sink);
         (Self::Elements { shown, part }, tap)
@@ -123,7 +123,7 @@ struct Observer(Arc<Mutex<Walk>>);
 impl Walker {
     /// Begins a snapshot of the present data. `aux` is written at its beginning.
     pub fn start(keyspace: &mut Keyspace, aux: &Aux) -> Self {
-        let writer = RdbWriter::begin(aux, keyspace.tracking());
+        let writer = RdbWriter::begin_for(aux, keyspace);
         let (parts, aside) = (VecDeque::new(), None);
         let (began, state) = (Instant::now(), Ok(false));
         let walk = Walk { writer, db: 0, slot: 0, page: 0, parts, aside, state, began, keys: 0 };
@@ -239,7 +239,7 @@ impl Walk {
                     return None;
                 }
                 Showing::Elements => {
-                    let (rest, tap) = Rest::elements(db, entry);
+                    let (rest, tap) = Rest::elements(db, entry, writer.layout(entry.value));
                     (rest, Some(tap))
                 }
                 Showing::Bytes(bytes) => (Rest::Bytes { bytes, done: 0 }, None),

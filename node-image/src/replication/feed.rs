@@ -8,6 +8,8 @@ use kv_core::id::{Epoch, NodeId};
 
 use super::SentFile;
 
+use crate::persist::rdb::Dialect;
+
 /// How far the synchronisation of a replica has come.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedState {
@@ -62,6 +64,8 @@ pub struct Feed {
     pub node: Option<NodeId>,
     /// The replica accepts a snapshot that ends with a mark.
     pub eof_capable: bool,
+    /// The dialect of snapshots that the replica reads. Only Valkey says its version (`REPLCONF version`).
+    pub dialect: Dialect,
     /// The replica wants a snapshot, but no stream.
     pub snapshot_only: bool,
     /// The replica wants only the libraries of functions.
@@ -87,6 +91,7 @@ impl Feed {
             address: String::new(),
             node: None,
             eof_capable: false,
+            dialect: Dialect::Redis,
             snapshot_only: false,
             libraries_only: false,
             silent: false,

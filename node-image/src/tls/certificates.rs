@@ -18,7 +18,6 @@ use tokio_rustls::rustls::{
 };
 
 use super::Allowed;
-use super::clients::Clients;
 
 /// Why TLS cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -335,7 +334,7 @@ impl Identity {
                 let roots = store(trusted.clone())?;
                 let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
                 let builder = if auth == Auth::Yes { builder } else { builder.allow_unauthenticated() };
-                Arc::new(Clients { inner: builder.build()?, trusted, pinned: pinned.to_vec() })
+                Arc::new(kv_tls::Clients { inner: builder.build()?, trusted, pinned: pinned.to_vec() })
             }
         };
         let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;

@@ -6,7 +6,6 @@
 mod allowed;
 mod certificates;
 mod ciphers;
-mod clients;
 mod context;
 mod greeter;
 mod outgoing;

@@ -16,7 +16,8 @@ pub enum Content {
     Str(Bytes),
     List(Vec<Bytes>),
     Set(BTreeSet<Bytes>),
-    Hash(BTreeMap<Bytes, Bytes>),
+    /// Each value with the time at which it expires.
+    Hash(BTreeMap<Bytes, (Bytes, u64)>),
     ZSet(BTreeMap<Bytes, u64>),
     Stream(Stream),
 }
@@ -77,9 +78,9 @@ impl From<ValueRef<'_>> for Content {
             ValueRef::Str { bytes, .. } => Self::Str(bytes.to_vec()),
             ValueRef::List(list) => Self::List(list.iter().map(|item| item.to_vec()).collect()),
             ValueRef::Set(set) => Self::Set(set.iter().map(|member| member.to_vec()).collect()),
-            ValueRef::Hash(hash) => {
-                Self::Hash(hash.iter().map(|(field, value)| (field.to_vec(), value.to_vec())).collect())
-            }
+            ValueRef::Hash(hash) => Self::Hash(
+                hash.entries().map(|(field, value, time)| (field.to_vec(), (value.to_vec(), time))).collect(),
+            ),
             ValueRef::ZSet(set) => Self::ZSet(
                 set.iter().map(|(score, member)| (member.to_vec(), (score + 0.0).to_bits())).collect(),
             ),
@@ -117,7 +118,7 @@ fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, EntryRef<'_>)> {
 
 /// A snapshot of the keyspace.
 pub fn snapshot(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
-    let mut writer = RdbWriter::begin(aux, keyspace.tracking());
+    let mut writer = RdbWriter::begin_for(aux, keyspace);
     entries(keyspace).for_each(|(db, entry)| writer.entry(db, &entry));
     writer.finish();
     let mut finisher = Finisher::new(Format::default());
@@ -133,6 +134,12 @@ pub fn check(keyspace: &Keyspace) {
         assert_eq!(keyspace.len(db), all.len(), "number of keys");
         let expiring = all.iter().filter(|entry| entry.expire_at != 0).count();
         assert_eq!(keyspace.expiring_len(db), expiring, "number of keys that expire");
+        let has_times = |entry: &&EntryRef<'_>| matches!(entry.value, ValueRef::Hash(hash) if hash.entries().any(|it| it.2 != 0));
+        assert_eq!(
+            keyspace.expiring_hashes(db),
+            all.iter().filter(has_times).count(),
+            "hashes whose fields expire"
+        );
         for entry in all {
             let found = keyspace.peek(At { db, now: 0 }, entry.key).expect("a key that is there is found");
             assert_eq!(Content::from(found.value), Content::from(entry.value));

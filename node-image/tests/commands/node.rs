@@ -71,7 +71,9 @@ impl Node {
     /// What is to be replicated of keys that were removed because their time was over.
     pub fn take_expired(&mut self) -> Vec<Effect> {
         let expired = self.keyspace.take_expired();
-        expired.into_iter().map(|(db, key)| (db, vec![b"DEL".to_vec(), key.into()])).collect()
+        let keys = expired.into_iter().map(|(db, key)| (db, vec![b"DEL".to_vec(), key.into()]));
+        let fields = self.keyspace.take_lapsed().into_iter();
+        keys.chain(fields.map(|it| (it.db, it.command().into_iter().map(Vec::from).collect()))).collect()
     }
 
     /// Repeats what another node says it did; says why if that does not work.

@@ -2,6 +2,8 @@
 //! says is to be replicated goes to a second keyspace, which must hold the same data in the end.
 //!
 //! A failure prints the seed; `SEED` replays it, `KV_DIFFERENTIAL_COMMANDS` sets how many commands run.
+//! `KV_DIFFERENTIAL_SERVER` names another program than `redis-server`; differences in the texts of errors are then only
+//! printed.
 
 #![allow(
     clippy::unwrap_used,
@@ -96,6 +98,8 @@ struct Comparison {
     node: Node,
     replica: Node,
     history: VecDeque<String>,
+    /// The commands that this server is too old for, and those that `KV_DIFFERENTIAL_SKIP` names.
+    unknown: Vec<String>,
     seed: u64,
 }
 
@@ -111,12 +115,17 @@ impl Comparison {
         }
         let node = Node::new(ExpiryMode::Delete, protocol, seed);
         let replica = Node::new(ExpiryMode::Ignore, protocol, seed ^ 1);
-        Self { redis, node, replica, history: VecDeque::new(), seed }
+        let mut unknown = vec!["HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX", "HPERSIST", "HPEXPIRETIME"];
+        unknown.retain(|name| !redis.knows(name.as_bytes()));
+        let skipped = std::env::var("KV_DIFFERENTIAL_SKIP").unwrap_or_default();
+        let unknown = unknown.into_iter().chain(skipped.split(',')).map(str::to_uppercase).collect();
+        Self { redis, node, replica, history: VecDeque::new(), unknown, seed }
     }
 
     fn step(&mut self, command: &[Vec<u8>]) {
         let name = String::from_utf8_lossy(&command[0]).to_uppercase();
-        if is_known_difference(&name, command) || expires_soon(&name, command) {
+        if is_known_difference(&name, command) || expires_soon(&name, command) || self.unknown.contains(&name)
+        {
             return;
         }
         let mut theirs = self.redis.execute(command);
@@ -138,6 +147,16 @@ impl Comparison {
         if ["TTL", "EXPIRETIME", "PTTL", "PEXPIRETIME"].contains(&&*name)
             && theirs.is_about(&ours, !name.starts_with('P'))
         {
+            theirs = ours.clone();
+        }
+        // Servers of other versions word some errors differently.
+        if let (Reply::Line(one), Reply::Line(other)) = (&theirs, &ours)
+            && self.redis.is_other
+            && [one, other].iter().all(|line| line.starts_with("-ERR "))
+        {
+            if one != other {
+                println!("{name}: {one} | {other}");
+            }
             theirs = ours.clone();
         }
         let theirs = theirs.comparable(&name, command.len());

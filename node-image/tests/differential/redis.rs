@@ -10,6 +10,8 @@ use crate::commands::reply::Reply;
 
 /// A `redis-server` process that ends with this value.
 pub struct Redis {
+    /// `KV_DIFFERENTIAL_SERVER` has named the program.
+    pub is_other: bool,
     process: Child,
     stream: BufReader<UnixStream>,
     _dir: tempfile::TempDir,
@@ -19,7 +21,8 @@ impl Redis {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory for the server");
         let socket = dir.path().join("redis.sock");
-        let mut process = Command::new("redis-server")
+        let other = std::env::var("KV_DIFFERENTIAL_SERVER").ok();
+        let mut process = Command::new(other.as_deref().unwrap_or("redis-server"))
             .args(["--port", "0", "--save", "", "--appendonly", "no", "--databases", &DATABASES.to_string()])
             .arg("--unixsocket")
             .arg(&socket)
@@ -39,7 +42,12 @@ impl Redis {
             }
         };
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        Self { process, stream: BufReader::new(stream), _dir: dir }
+        Self { is_other: other.is_some(), process, stream: BufReader::new(stream), _dir: dir }
+    }
+
+    /// Whether the server has this command.
+    pub fn knows(&mut self, name: &[u8]) -> bool {
+        !format!("{:?}", self.execute(&[name.to_vec()])).contains("unknown command")
     }
 
     pub fn execute(&mut self, argv: &[Vec<u8>]) -> Reply {

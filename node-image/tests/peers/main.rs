@@ -7,6 +7,7 @@
 
 mod adopt;
 mod chain;
+mod fields;
 mod functions;
 mod load;
 mod login;

@@ -13,6 +13,7 @@ mod disk;
 mod durability;
 mod eviction;
 mod expiry;
+mod field_expiry;
 mod interop;
 mod io_threads;
 mod lazyfree;

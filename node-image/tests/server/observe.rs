@@ -202,3 +202,14 @@ fn what_held_the_node_up_is_remembered() {
     assert_eq!(client.run("LATENCY RESET"), ":1");
     assert_eq!(client.run("LATENCY HISTORY command"), "*[]");
 }
+
+#[test]
+fn a_replica_shows_its_monitors_what_the_parent_sends() {
+    let master = Process::node(&[]);
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    crate::support::until("the replica follows", || replica.info("master_link_status") == "up");
+    let mut monitor = Wire::connect(&replica);
+    assert_eq!(monitor.run("MONITOR"), "+OK");
+    Wire::connect(&master).run("SET k v");
+    assert!((0..3).any(|_| monitor.read().ends_with(r#""SET" "k" "v""#)));
+}

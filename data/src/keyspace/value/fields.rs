@@ -4,6 +4,7 @@ use foldhash::quality::RandomState;
 
 use super::counts::Counts;
 use super::part::{Element, PagesShown, Tap, Tapped};
+use crate::keyspace::deadlines::Deadlines;
 use crate::keyspace::entry::{EntryRef, Meta};
 use crate::keyspace::page::{NewValue, Page};
 use crate::keyspace::pages::{KeyHash, Owner, Pages, Place};
@@ -15,6 +16,8 @@ pub(super) struct Fields {
     /// The number of entries of each page, so that an entry can be found by its position.
     counts: Counts,
     hasher: Hasher,
+    /// The fields that expire, if there are any. Their entries have the times, too.
+    deadlines: Option<Box<Deadlines>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -43,6 +46,11 @@ fn texts(entry: EntryRef<'_>) -> (&[u8], &[u8]) {
     (entry.key, entry.value.string().unwrap_or_default())
 }
 
+fn reschedule(deadlines: &mut Option<Box<Deadlines>>, field: &[u8], before: u64, after: u64) {
+    deadlines.get_or_insert_default().change(field, before, after);
+    deadlines.take_if(|deadlines| deadlines.len() == 0);
+}
+
 impl Fields {
     /// The number of fields.
     pub(super) fn len(&self) -> usize {
@@ -63,13 +71,48 @@ impl Fields {
         self.pages.entry(self.find(field)?).map(|entry| texts(entry).1)
     }
 
-    /// Sets a field. Returns whether it is a new one.
+    /// The value of a field, and when it expires (0: never).
+    pub(super) fn get_expiring(&self, field: &[u8]) -> Option<(&[u8], u64)> {
+        self.pages.entry(self.find(field)?).map(|entry| (texts(entry).1, entry.expire_at))
+    }
+
+    /// Sets a field that does not expire. Returns whether it is a new one.
     pub(super) fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
+        self.set_expiring(field, value, 0)
+    }
+
+    /// Sets a field, and when it expires (0: never). Returns whether it is a new one.
+    pub(super) fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
         let hash = self.hasher.hash(field);
         let found = self.pages.find(hash, field);
-        self.pages.insert(&mut self.hasher, hash, found, field, NewValue::string(value), Meta::default());
+        if expire_at != 0 || self.deadlines.is_some() {
+            let before = found.map_or(0, |place| self.pages.expire_at(place));
+            reschedule(&mut self.deadlines, field, before, expire_at);
+        }
+        let (value, meta) = (NewValue::string(value), Meta::expiring(expire_at));
+        self.pages.insert(&mut self.hasher, hash, found, field, value, meta);
         self.recount(self.pages.page_of(hash));
         found.is_none()
+    }
+
+    /// Sets when a field expires (0: never), if it exists.
+    pub(super) fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
+        let hash = self.hasher.hash(field);
+        let Some(place) = self.pages.find(hash, field) else { return };
+        reschedule(&mut self.deadlines, field, self.pages.expire_at(place), expire_at);
+        self.pages.set_expire(&mut self.hasher, hash, field, expire_at);
+        self.recount(self.pages.page_of(hash));
+    }
+
+    /// The fields that expire, if there are any.
+    #[inline]
+    pub(super) fn deadlines(&self) -> Option<&Deadlines> {
+        self.deadlines.as_deref()
+    }
+
+    /// All fields with their values and times, in no particular order.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8], u64)> {
+        self.pages.iter().map(|entry| (entry.key, texts(entry).1, entry.expire_at))
     }
 
     /// Removes a field. Returns whether there was one.
@@ -80,6 +123,11 @@ impl Fields {
     }
 
     fn remove_at(&mut self, place: Place) {
+        if self.deadlines.is_some()
+            && let Some(entry) = self.pages.entry(place)
+        {
+            reschedule(&mut self.deadlines, entry.key, entry.expire_at, 0);
+        }
         self.pages.remove(&mut self.hasher, place);
         self.recount(place.page);
     }
@@ -144,7 +192,7 @@ impl Fields {
         &mut self,
         tap: Tap,
         version: u32,
-        element: for<'a> fn(&'a [u8], &'a [u8]) -> Element<'a>,
+        element: for<'a> fn(&'a [u8], &'a [u8], u64) -> Element<'a>,
     ) {
         self.hasher.shown.set(PagesShown::new(tap, version, element));
     }
@@ -165,7 +213,10 @@ impl Fields {
 
     /// Bytes that it takes.
     pub(super) fn memory(&self) -> usize {
-        size_of::<Self>() + self.pages.memory() + self.counts.memory()
+        size_of::<Self>()
+            + self.pages.memory()
+            + self.counts.memory()
+            + self.deadlines().map_or(0, Deadlines::memory)
     }
 
     /// Computes [`Fields::memory`] from scratch for tests.
@@ -175,6 +226,9 @@ impl Fields {
             assert_eq!(self.counts.get(index), page.len());
         }
         assert_eq!(self.counts.len(), self.pages.list().len());
-        size_of::<Self>() + self.pages.recount() + self.counts.memory()
+        size_of::<Self>()
+            + self.pages.recount()
+            + self.counts.memory()
+            + self.deadlines().map_or(0, Deadlines::memory)
     }
 }

@@ -8,8 +8,10 @@ use super::limits::Limits;
 use super::packed::Packed;
 use super::part::{Element, Tap};
 use super::{Text, WALK_FROM};
+use crate::keyspace::deadlines::Deadlines;
 
-/// A map of fields to values.
+/// A map of fields to values. Fields may expire; the methods here include those that have, [`Unexpired`](super::Unexpired)
+/// leaves them out.
 #[derive(Clone, Debug)]
 pub struct Hash(Form);
 
@@ -50,7 +52,7 @@ impl Hash {
         }
     }
 
-    /// Sets a field. Returns whether it is a new one.
+    /// Sets a field, which then does not expire. Returns whether it is a new one.
     pub fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
         self.set_within(Limits::current(), field, value)
     }
@@ -72,6 +74,70 @@ impl Hash {
         }
         let Form::Table(fields) = &mut self.0 else { return false };
         fields.set(field, value)
+    }
+
+    /// Sets a field, and when it expires in Unix milliseconds (0: never). Returns whether it is a new one.
+    pub fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
+        match expire_at {
+            0 => self.set(field, value),
+            _ => self.table().is_some_and(|fields| fields.set_expiring(field, value, expire_at)),
+        }
+    }
+
+    /// Sets when a field expires (0: never), if it exists.
+    pub fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
+        if let Some(fields) = self.table() {
+            fields.set_expiry(field, expire_at);
+        }
+    }
+
+    /// The value of a field, and when it expires (0: never).
+    #[must_use]
+    pub fn get_expiring(&self, field: &[u8]) -> Option<(Text<'_>, u64)> {
+        match &self.0 {
+            Form::Packed(_) => self.get(field).map(|value| (value, 0)),
+            Form::Table(fields) => fields.get_expiring(field).map(|(value, time)| (Text::Bytes(value), time)),
+        }
+    }
+
+    /// The fields with their values, and when they expire (0: never), in no particular order.
+    pub fn entries(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>, u64)> {
+        match &self.0 {
+            Form::Packed(_) => Either::Left(self.iter().map(|(field, value)| (field, value, 0))),
+            Form::Table(fields) => Either::Right(
+                fields.entries().map(|(field, value, time)| (Text::Bytes(field), Text::Bytes(value), time)),
+            ),
+        }
+    }
+
+    /// When the first field expires; 0 if none does.
+    #[inline]
+    #[must_use]
+    pub fn first_expiry(&self) -> u64 {
+        self.deadlines().map_or(0, Deadlines::first)
+    }
+
+    /// The fields that expire, each after its time, the earliest first.
+    pub fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.deadlines().into_iter().flat_map(Deadlines::iter)
+    }
+
+    /// The fields that have expired at `now`, the earliest first.
+    pub fn expired(&self, now: u64) -> impl Iterator<Item = &[u8]> {
+        self.deadlines().into_iter().flat_map(move |deadlines| deadlines.due(now))
+    }
+
+    #[inline]
+    fn deadlines(&self) -> Option<&Deadlines> {
+        if let Form::Table(fields) = &self.0 { fields.deadlines() } else { None }
+    }
+
+    /// Makes the hash a table, because only a table has room for times.
+    fn table(&mut self) -> Option<&mut Fields> {
+        if matches!(self.0, Form::Packed(_)) {
+            self.grow();
+        }
+        if let Form::Table(fields) = &mut self.0 { Some(fields) } else { None }
     }
 
     /// Changes from the packed form to a table.
@@ -150,7 +216,10 @@ impl Hash {
     /// Begins to show the hash in parts.
     pub(super) fn set_tap(&mut self, tap: Tap, version: u32) {
         if let Form::Table(fields) = &mut self.0 {
-            fields.set_tap(tap, version, |field, value| Element::Pair(field, value));
+            fields.set_tap(tap, version, |field, value, expire_at| match expire_at {
+                0 => Element::Pair(field, value),
+                _ => Element::Expiring(field, value, expire_at),
+            });
         }
     }
 

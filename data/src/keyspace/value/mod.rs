@@ -8,7 +8,8 @@
 //! | sorted set | one block of packed pairs in order | a row of members, an index of names, a tree of scores |
 //! | stream | a row of blocks with some dozens of entries each | the same |
 //!
-//! Directives set the limits of a small value ([`Limits`]). Lists become small again; the other types stay large. A
+//! Directives set the limits of a small value ([`Limits`]). Lists become small again; the other types stay large. A hash
+//! is large as soon as one of its fields expires. A
 //! change of a large value moves a few hundred elements at most.
 
 mod counts;
@@ -29,6 +30,7 @@ mod string;
 mod table;
 mod text;
 mod tree;
+mod unexpired;
 mod view;
 mod zset;
 
@@ -46,6 +48,7 @@ pub use set::Set;
 pub use stream::Stream;
 pub use string::{LONG, Str};
 pub use text::Text;
+pub use unexpired::Unexpired;
 pub use view::ValueRef;
 pub use zset::ZSet;
 
@@ -192,6 +195,12 @@ impl Value {
             Self::Stream(value) => value.blocks(),
         };
         blocks.max(self.memory() / LARGE)
+    }
+
+    /// When the first field of a hash expires; 0 if none does, or if this is no hash.
+    #[inline]
+    pub(super) fn first_expiry(&self) -> u64 {
+        if let Self::Hash(hash) = self { hash.first_expiry() } else { 0 }
     }
 
     /// Whether the value is a collection without elements. No key may hold one.

@@ -23,6 +23,8 @@ pub enum Element<'a> {
     One(&'a [u8]),
     /// A field of a hash, with its value.
     Pair(&'a [u8], &'a [u8]),
+    /// A field of a hash, with its value and the Unix time in milliseconds at which it expires.
+    Expiring(&'a [u8], &'a [u8], u64),
     /// A member of a sorted set, with its score.
     Scored(&'a [u8], f64),
 }
@@ -188,7 +190,7 @@ accounts! { PagesShown ChunksShown ScoresShown }
 pub(super) struct PagesShown {
     tap: Tap,
     pub(super) version: u32,
-    element: for<'a> fn(&'a [u8], &'a [u8]) -> Element<'a>,
+    element: for<'a> fn(&'a [u8], &'a [u8], u64) -> Element<'a>,
     next: usize,
 }
 
@@ -196,7 +198,7 @@ impl PagesShown {
     pub(super) fn new(
         tap: Tap,
         version: u32,
-        element: for<'a> fn(&'a [u8], &'a [u8]) -> Element<'a>,
+        element: for<'a> fn(&'a [u8], &'a [u8], u64) -> Element<'a>,
     ) -> Self {
         Self { tap, version, element, next: 0 }
     }
@@ -205,8 +207,10 @@ impl PagesShown {
     pub(super) fn before(&mut self, page: &mut Page) {
         if page.version != self.version {
             page.version = self.version;
-            let texts = page.iter().map(|entry| (entry.key, entry.value.string().unwrap_or_default()));
-            self.tap.show(texts.map(|(field, value)| (self.element)(field, value)));
+            let element = self.element;
+            self.tap.show(
+                page.iter().map(|it| element(it.key, it.value.string().unwrap_or_default(), it.expire_at)),
+            );
         }
     }
 

@@ -200,7 +200,7 @@ impl Set {
     /// Begins to show the set in parts.
     pub(super) fn set_tap(&mut self, tap: Tap, version: u32) {
         if let Form::Table(members) = &mut self.0 {
-            members.set_tap(tap, version, |member, _| Element::One(member));
+            members.set_tap(tap, version, |member, _, _| Element::One(member));
         }
     }
 

@@ -33,6 +33,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "kv_partial_syncs:{}", stats.partial_syncs);
     line!(text, "kv_discarded_bytes:{}", stats.discarded_bytes);
     line!(text, "expired_keys:{}", stats.expired);
+    line!(text, "expired_fields:{}", stats.expired_fields);
     line!(text, "expired_stale_perc:{:.2}", stats.stale_percent);
     line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
     line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());

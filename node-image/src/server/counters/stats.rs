@@ -53,6 +53,8 @@ pub struct Stats {
     pub dirty_at_save: u64,
     /// Expired keys.
     pub expired: u64,
+    /// Expired fields of hashes.
+    pub expired_fields: u64,
     /// The percentage of expired keys among the keys with an expiry that were checked. The latest checks count most.
     pub stale_percent: f64,
     /// How often the time was over before the search for expired keys had found enough.
@@ -132,6 +134,7 @@ impl Stats {
             dirty: 0,
             dirty_at_save: 0,
             expired: 0,
+            expired_fields: 0,
             stale_percent: 0.0,
             expiry_cut_short: 0,
             expiry_time: Duration::ZERO,

@@ -178,7 +178,10 @@ impl Server {
     #[cold]
     pub(in crate::server) fn show_command(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.clients.get(key) else { return };
-        if spec.flags.contains(Flags::ADMIN) || client.user.is_peer() || client.sentinel {
+        if spec.flags.contains(Flags::ADMIN)
+            || (client.user.is_peer() && !client.is_parent())
+            || client.sentinel
+        {
             return;
         }
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();

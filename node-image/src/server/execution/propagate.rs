@@ -33,18 +33,36 @@ impl Server {
         }
     }
 
-    /// Replicates the removal of expired keys, and tells of it; `by` as for [`Server::tell_events`].
+    /// Replicates the removal of expired keys and fields, and tells of it; `by` as for [`Server::tell_events`].
     #[inline]
     pub(in crate::server) fn replicate_expired(&mut self, by: Option<ClientKey>) {
-        if !self.keyspace.has_expired() {
-            return;
+        if self.keyspace.has_expired() {
+            self.replicate_removals(by);
         }
+    }
+
+    #[cold]
+    fn replicate_removals(&mut self, by: Option<ClientKey>) {
         for (db, key) in self.keyspace.take_expired() {
             self.stats.expired += 1;
             self.stats.dirty += 1;
             self.replicate(db, &[b"DEL", &key]);
             if self.tells_events() {
                 self.tell_event(db, &key, (Events::EXPIRED, "expired"), by);
+            }
+        }
+        for lapsed in self.keyspace.take_lapsed() {
+            self.stats.expired_fields += lapsed.fields.len() as u64;
+            self.stats.dirty += lapsed.fields.len() as u64;
+            self.replicate(lapsed.db, &lapsed.command());
+            if self.tells_events() {
+                // Redis counts this event among those of hashes, Valkey mostly among those of expiry.
+                let class =
+                    if self.tunables.events.contains(Events::HASH) { Events::HASH } else { Events::EXPIRED };
+                self.tell_event(lapsed.db, &lapsed.key, (class, "hexpired"), by);
+                if lapsed.was_last {
+                    self.tell_event(lapsed.db, &lapsed.key, (Events::GENERIC, "del"), by);
+                }
             }
         }
         if self.tracking.is_used() {
@@ -138,6 +156,11 @@ impl Server {
     }
 
     fn apply_command(&mut self, key: ClientKey, args: Args<'_>) -> Result<(), String> {
+        if self.counters.has_monitors()
+            && let Some(spec) = table::lookup(args.at(0))
+        {
+            self.show_command(key, spec, args);
+        }
         let databases = self.stream_databases();
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let Some(beside) = beside_data(args) else {
@@ -171,8 +194,6 @@ impl Server {
 
     /// Runs a data command without a client: from the parent's stream, or from the append-only file.
     pub(in crate::server) fn execute_silently(&mut self, db: usize, args: Args<'_>) -> Result<(), String> {
-        let plain = plain_hset(args);
-        let args = plain.as_deref().map_or(args, Args::new);
         let (spec, handler) = data_command(args)?;
         // What a file brings is not asked of this node now.
         let counts = self.storage.loading().is_none();
@@ -261,22 +282,9 @@ pub(in crate::server) fn beside_data(args: Args<'_>) -> Option<Beside> {
     NAMES.into_iter().find(|(name, _)| args.is(0, name)).map(|(_, beside)| beside)
 }
 
-/// HSETEX that lets no field expire, as HSET: so Redis 8 replicates HINCRBYFLOAT.
-fn plain_hset<'a>(args: Args<'a>) -> Option<Vec<&'a [u8]>> {
-    if !args.is(0, "hsetex") {
-        return None;
-    }
-    let fields = if args.is(2, "keepttl") { 3 } else { 2 };
-    let count = args.integer(fields + 1).ok().and_then(|count| usize::try_from(count).ok())?;
-    let pairs = args.from(fields + 2);
-    let whole = args.is(fields, "fields") && pairs.len() == count.checked_mul(2)?;
-    whole.then(|| [&[&b"HSET"[..], args.at(1)], pairs].concat())
-}
-
 /// Says what is wrong with a command of a stream, if it can be told before it runs.
 fn is_known(args: Args<'_>) -> Result<(), String> {
-    let known = beside_data(args).is_some() || plain_hset(args).is_some();
-    if known { Ok(()) } else { data_command(args).map(drop) }
+    if beside_data(args).is_some() { Ok(()) } else { data_command(args).map(drop) }
 }
 
 /// The database that a SELECT of a stream is for. What follows would be lost if it does not exist.

@@ -243,11 +243,15 @@ impl Server {
             return;
         }
         let mut sinks = Vec::new();
+        // Replicas of different dialects need snapshots of their own if any fields expire.
+        let mut dialect = None;
         let (mut since, mut by_file) = (None, !self.config.settings.bool("repl-diskless-sync"));
         for &key in keys {
             if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
                 && let FeedState::WaitingForSnapshot { since: this } = feed.state
                 && self.may_copy_to(feed, this)
+                && (*dialect.get_or_insert(feed.dialect) == feed.dialect
+                    || !self.keyspace.has_expiring_fields())
             {
                 sinks.push(key);
                 since = Some(since.map_or(this, |since: Instant| since.min(this)));
@@ -267,7 +271,13 @@ impl Server {
         if self.replication.link.is_none() {
             self.log.set_stream_db(None);
         }
-        if by_file { self.begin_file(sinks) } else { self.begin_stream(sinks) }
+        self.keyspace.set_dialect(dialect.unwrap_or_default());
+        if by_file {
+            self.begin_file(sinks)
+        } else {
+            self.begin_stream(sinks)
+        }
+        self.keyspace.set_dialect(self.tunables.dialect);
     }
 
     /// Whether a snapshot of this node is recent enough for a replica that has waited since `since`. A former master

@@ -106,6 +106,7 @@ impl Server {
     pub(in crate::server) fn retune_eviction(&mut self) {
         self.keyspace.track(self.tunables.tracking);
         self.keyspace.set_lazily(self.tunables.lazily);
+        self.keyspace.set_dialect(self.tunables.dialect);
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         // A lower `maxmemory` takes effect at once, not only at the next write.
         self.storage.eviction.unfinished =

@@ -89,9 +89,12 @@ impl Server {
         let mut pace = std::mem::take(&mut self.storage.expiry);
         let before = pace.left;
         let found = pace.slice(stale, Instant::now, || {
-            let found = self.keyspace.expire_cycle(self.clock.unix_ms, STEP);
+            let mut found = self.keyspace.expire_cycle(self.clock.unix_ms, STEP);
+            let fields = self.keyspace.expire_fields(self.clock.unix_ms, STEP);
             self.replicate_expired(None);
-            found
+            let round = found.round && fields.round;
+            found += fields;
+            ExpirySearch { round, ..found }
         });
         let stats = &mut self.stats;
         stats.expiry_time += before - pace.left;

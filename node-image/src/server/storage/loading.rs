@@ -167,6 +167,7 @@ impl Server {
             Step::Read(bytes) => self.serve_while_loading(bytes),
             Step::Base(loaded) => {
                 self.keyspace = loaded.keyspace;
+                self.keyspace.set_dialect(self.tunables.dialect);
                 self.take_libraries(&loaded.aux.functions);
                 Ok(())
             }
@@ -246,6 +247,7 @@ impl Server {
         warn_of_modules(&loaded.aux);
         notice!("DB loaded from {}: {} keys", path.display(), loaded.keyspace.total());
         self.keyspace = loaded.keyspace;
+        self.keyspace.set_dialect(self.tunables.dialect);
         self.take_libraries(&loaded.aux.functions);
         let aux = loaded.aux;
         let replid = aux.repl_id.filter(|id| id.len() == 40 && aux.repl_offset.is_some());

@@ -194,6 +194,7 @@ impl World<'_> {
     fn expire(&mut self) {
         let budget = self.generator.source.below(200);
         self.node.keyspace.expire_cycle(self.now, budget);
+        self.node.keyspace.expire_fields(self.now, budget);
         let effects = self.node.take_expired();
         self.replicate(&effects);
     }

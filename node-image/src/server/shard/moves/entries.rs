@@ -111,6 +111,10 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
             let mut parts = Parts::new(out, b"HSET", key);
             hash.iter().for_each(|(field, value)| parts.add(&[&field, &value]));
             parts.end();
+            for (time, field) in hash.expiring() {
+                let mut digits = itoa::Buffer::new();
+                encode(out, &[b"HPEXPIREAT", key, digits.format(time).as_bytes(), b"FIELDS", b"1", field]);
+            }
         }
         ValueRef::ZSet(zset) => {
             let mut parts = Parts::new(out, b"ZADD", key);

@@ -1,0 +1,116 @@
+//! Fields of hashes that have expired.
+//!
+//! Reads hide such fields. They are removed by the search, and before a command writes them. A master replicates each
+//! removal, so that the command has the same effect at a replica, whatever its clock says.
+
+use kv_core::slot::key_slot;
+
+use super::value::{Hash, Unexpired};
+use super::{At, Change, ExpiryMode, ExpirySearch, Keyspace, WrongType};
+
+/// Fields of one hash that were removed because they had expired.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Lapsed {
+    /// The database.
+    pub db: usize,
+    /// The key of the hash.
+    pub key: Box<[u8]>,
+    /// The fields.
+    pub fields: Vec<Box<[u8]>>,
+    /// No field was left, so the key was removed, too.
+    pub was_last: bool,
+}
+
+impl Lapsed {
+    /// The command that has the same effect.
+    #[must_use]
+    pub fn command(&self) -> Vec<&[u8]> {
+        [&b"HDEL"[..], &self.key].into_iter().chain(self.fields.iter().map(AsRef::as_ref)).collect()
+    }
+}
+
+impl Keyspace {
+    /// The hash that `key` holds, without fields that have expired. The key is removed first if it has expired.
+    ///
+    /// # Errors
+    /// If the key holds a value of another type.
+    #[inline]
+    pub fn read_hash(&mut self, at: At, key: &[u8]) -> Result<Option<Unexpired<'_>>, WrongType> {
+        let now = if self.expiry == ExpiryMode::Ignore { 0 } else { at.now };
+        Ok(self.read::<Hash>(at, key)?.map(|hash| Unexpired::new(hash, now)))
+    }
+
+    /// The number of hashes in a database that have fields which expire.
+    #[inline]
+    #[must_use]
+    pub fn expiring_hashes(&self, db: usize) -> usize {
+        self.db(db).map_or(0, |db| db.hashes.len())
+    }
+
+    /// Whether any database has such hashes.
+    #[must_use]
+    pub fn has_expiring_fields(&self) -> bool {
+        (0..self.dbs.len()).any(|db| self.expiring_hashes(db) > 0)
+    }
+
+    /// Removes those of these fields that have expired. A command calls this before it writes them.
+    #[inline]
+    pub fn lapse_if_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) {
+        if self.expiring_hashes(at.db) == 0 || self.expiry == ExpiryMode::Ignore {
+            return;
+        }
+        let Ok(Some(hash)) = self.peek_as::<Hash>(at, key) else { return };
+        if Unexpired::new(hash, at.now).hides_any() {
+            let is_due =
+                |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
+            let due = fields.filter(is_due).map(Box::from).collect();
+            self.lapse(at, key, due);
+        }
+    }
+
+    /// Removes these fields as expired, whatever their times are.
+    pub fn lapse(&mut self, at: At, key: &[u8], mut fields: Vec<Box<[u8]>>) {
+        if fields.is_empty() {
+            return;
+        }
+        let removal = self.tend(at, key, |hash: &mut Hash| {
+            fields.retain(|field| hash.remove(field));
+            hash.is_empty()
+        });
+        if let (Ok(Some(was_last)), false) = (removal, fields.is_empty()) {
+            self.watches.mark(at.db, key, Change::Written);
+            self.lapsed.push(Lapsed { db: at.db, key: key.into(), fields, was_last });
+        }
+    }
+
+    /// Removes up to `budget` fields that have expired, the earliest of each database first. Does nothing unless the mode
+    /// is [`ExpiryMode::Delete`]. The result says `round` if none is left.
+    pub fn expire_fields(&mut self, now: u64, budget: usize) -> ExpirySearch {
+        let mut removed = 0;
+        for db in (0..self.dbs.len()).filter(|_| budget > 0) {
+            let Some(found) = self.db(db).filter(|_| self.expiry == ExpiryMode::Delete) else { continue };
+            let due =
+                found.hashes.due(now).filter(|key| self.staged.is_none() || !self.is_staged(key_slot(key)));
+            let keys: Vec<Box<[u8]>> = due.take(budget - removed).map(Box::from).collect();
+            for key in keys {
+                let at = At { db, now };
+                self.expire_if_due(at, &key);
+                let hash = self.peek_as::<Hash>(at, &key).ok().flatten();
+                let fields = hash.into_iter().flat_map(|hash| hash.expired(now));
+                let fields: Vec<_> = fields.take(budget - removed).map(Box::from).collect();
+                removed += fields.len().max(1);
+                self.lapse(at, &key, fields);
+                if removed >= budget {
+                    return ExpirySearch { looked_at: removed, expired: removed, round: false };
+                }
+            }
+        }
+        ExpirySearch { looked_at: removed, expired: removed, round: true }
+    }
+
+    /// The fields that were removed because they had expired, since the last call. The caller propagates their removal,
+    /// before the effects of the command that has caused it.
+    pub fn take_lapsed(&mut self) -> Vec<Lapsed> {
+        std::mem::take(&mut self.lapsed)
+    }
+}

@@ -1,0 +1,130 @@
+//! Fields of hashes that expire.
+
+use kv_core::slot::{SlotSet, key_slot};
+
+use crate::support::pair::Pair;
+use crate::support::wire::{Wire, transcript};
+use crate::support::{Process, Run, until};
+
+const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
+
+/// Runs lines of the form `command -> reply`.
+fn expect(node: &Process, script: &str) {
+    let expected: Vec<_> = script.lines().map(|line| format!("a {}", line.trim())).collect();
+    let commands: Vec<_> = expected.iter().map(|line| line.split_once(" -> ").unwrap().0).collect();
+    assert_eq!(transcript(node, &commands.join("\n")), expected);
+}
+
+#[test]
+fn times_are_set_kept_and_removed() {
+    let script = r#"HSET h a 1 b 2 c 3 -> :3
+        HEXPIREAT h 4102444800 FIELDS 2 a none -> *[:1 :-2]
+        HEXPIREAT h 4102444801 NX FIELDS 3 a b b -> *[:0 :1 :0]
+        HPEXPIREAT h 4102444800500 GT FIELDS 3 a b c -> *[:1 :0 :0]
+        HINCRBY h a 1 -> :2
+        HINCRBYFLOAT h a 0.5 -> "2.5"
+        HSETEX h KEEPTTL FIELDS 1 a 5 -> :1
+        HSET h b 0 -> :0
+        HPEXPIRETIME h FIELDS 3 a b none -> *[:4102444800500 :-1 :-2]
+        HSETEX h FNX EX 100 FIELDS 2 c 1 d 1 -> :0
+        HSETEX h FXX EXAT 4102444802 FIELDS 1 c 1 -> :1
+        HGETEX h PERSIST FIELDS 2 a none -> *["5" $-1]
+        COPY h other -> :1
+        HPERSIST other FIELDS 2 a c -> *[:-1 :1]
+        HEXPIRETIME h FIELDS 1 c -> *[:4102444802]
+        HEXPIRE h -1 FIELDS 1 a -> -ERR invalid expire time in 'hexpire' command
+        HEXPIRE h 1 FIELDS 2 a -> -ERR numfields should be greater than 0 and match the provided number of fields
+        HSETEX h EX 1 KEEPTTL FIELDS 1 a 1 -> -ERR syntax error
+        HEXPIRE h 0 FIELDS 3 a a b -> *[:2 :-2 :2]
+        HGETEX h PXAT 1 FIELDS 1 c -> *["1"]
+        EXISTS h -> :0"#;
+    expect(&Process::node(&[]), script);
+}
+
+#[test]
+fn a_field_is_hidden_until_it_is_removed_and_a_replica_gets_the_same_result() {
+    let master = Process::node(&[&DEBUG[..], &["--notify-keyspace-events", "Khg"]].concat());
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    let (mut writer, mut reader, mut events) =
+        (Wire::connect(&master), Wire::connect(&replica), Wire::connect(&master));
+    events.run("SUBSCRIBE __keyspace@0__:h");
+    writer.run("DEBUG SET-ACTIVE-EXPIRE 0");
+    writer.run("HSETEX h PX 1 FIELDS 2 a 5 b 5");
+    until("the fields have expired", || reader.run("HLEN h") == ":2" && reader.run("HGET h a") == "$-1");
+    for node in [&master, &replica] {
+        let script = r#"HGETALL h -> *[]
+            HRANDFIELD h -> $-1
+            HRANDFIELD h -2 -> *[]
+            HSCAN h 0 -> *["0" *[]]
+            HTTL h FIELDS 1 a -> *[:-2]"#;
+        expect(node, script);
+    }
+    assert_eq!(writer.run("HINCRBY h a 1"), ":1");
+    until("the replica has counted from 0", || reader.run("HGET h a") == "\"1\"");
+    writer.run("HPEXPIRE h 1 FIELDS 1 a");
+    until("the field has expired", || writer.run("HEXISTS h a") == ":0");
+    writer.run("DEBUG SET-ACTIVE-EXPIRE 1");
+    until("the key has gone", || reader.run("EXISTS h") == ":0");
+    for event in ["hset", "hexpire", "hexpired", "hincrby", "hexpire", "hexpired", "del"] {
+        assert_eq!(events.read(), format!(r#"*["message" "__keyspace@0__:h" "{event}"]"#));
+    }
+    assert_eq!(master.info("expired_fields"), "3");
+}
+
+/// Makes a small hash, and one that snapshots take in parts.
+fn fill(node: &Process) {
+    let mut client = Wire::connect(node);
+    let fields: String = (0..3000).map(|n| format!(" f{n} value")).collect();
+    client.run(&format!("HSET {{k}}large{fields}"));
+    client.run("HSET {k}small f0 value f1 value f2 value");
+    for key in ["{k}small", "{k}large"] {
+        client.run(&format!("HPEXPIREAT {key} 4102444800000 FIELDS 1 f1"));
+        client.run(&format!("HPEXPIREAT {key} 4102444800777 FIELDS 1 f2"));
+    }
+}
+
+fn is_filled(node: &Process) -> bool {
+    let mut client = Wire::connect(node);
+    let mut times = |key| client.run(&format!("HPEXPIRETIME {key} FIELDS 3 f0 f1 f2"));
+    ["{k}small", "{k}large"].into_iter().all(|key| times(key) == "*[:-1 :4102444800000 :4102444800777]")
+        && node.info("db0").ends_with("keys_with_volatile_items=2")
+}
+
+#[test]
+fn times_survive_snapshots_files_and_payloads_in_both_dialects() {
+    for (dialect, kind) in [("redis", 24), ("valkey", 22)] {
+        let mut node = Process::node(&["--kv-rdb-dialect", dialect]);
+        fill(&node);
+        let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
+        until("the replica has the times", || is_filled(&replica));
+        let () = node.run(&["BGSAVE"]).unwrap();
+        until("the snapshot is saved", || node.info("rdb_changes_since_last_save") == "0");
+        node.kill();
+        node.restart_with(&["--appendonly", "yes", "--appendfsync", "always"]);
+        assert!(is_filled(&node));
+
+        let mut connection = node.connect();
+        let payload: Vec<u8> = connection.run(&["DUMP", "{k}small"]).unwrap();
+        assert_eq!(payload[0], kind);
+        let () = connection.run(&["HPERSIST", "{k}small", "FIELDS", "2", "f1", "f2"]).unwrap();
+        redis::cmd("RESTORE")
+            .arg("{k}small")
+            .arg(0)
+            .arg(payload)
+            .arg("REPLACE")
+            .exec(&mut connection)
+            .unwrap();
+        node.kill();
+        node.restart();
+        assert!(is_filled(&node));
+    }
+}
+
+#[test]
+fn times_move_with_their_slot() {
+    let mut pair = Pair::new();
+    fill(&pair.nodes[0]);
+    pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
+    assert!(is_filled(&pair.nodes[1]));
+}
