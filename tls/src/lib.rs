@@ -5,8 +5,10 @@
 
 mod bundle;
 mod certificate;
+mod clients;
 mod pinned;
 
 pub use bundle::{Bundle, ClientCertificates, Mode, UserFrom};
 pub use certificate::{Certificate, NoCertificate};
+pub use clients::Clients;
 pub use pinned::{PROTOCOL, Unusable, certificates, key_pair};

@@ -1,0 +1,375 @@
+//! The settings of a proxy. docs/proxy.md describes them for users.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Deserializer};
+
+/// All settings.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct Config {
+    /// Addresses for clients.
+    pub listen: Vec<Listen>,
+    /// Addresses for probes and metrics.
+    pub health_listen: Vec<Listen>,
+    /// Some nodes, as `HOST:PORT`. The proxy finds the others.
+    pub nodes: Vec<String>,
+    /// The login with which the proxy itself asks nodes. Requests of clients run under the login of the client.
+    pub login: Login,
+    /// Which nodes answer reads.
+    pub reads: Reads,
+    /// The zone of this proxy.
+    pub zone: Option<String>,
+    /// The zones of nodes by `IP:PORT`, for nodes that do not tell their `availability-zone`.
+    pub zones: BTreeMap<SocketAddr, String>,
+    /// Threads that serve clients.
+    pub threads: usize,
+    /// How long a request waits for a master, and how long a node with open requests may be silent.
+    #[serde(deserialize_with = "duration")]
+    pub max_wait: Duration,
+    /// How long the proxy serves on after SIGTERM, while it reports that it is not ready.
+    #[serde(deserialize_with = "duration")]
+    pub linger: Duration,
+    /// How long open requests may take after `linger`.
+    #[serde(deserialize_with = "duration")]
+    pub drain_timeout: Duration,
+    /// Requests that take this long go to the slow log.
+    #[serde(deserialize_with = "duration")]
+    pub slow_log_over: Duration,
+    /// The most clients at a time.
+    pub max_clients: usize,
+    /// The most bytes that requests and replies of all clients may take together.
+    #[serde(deserialize_with = "size")]
+    pub max_memory: usize,
+    /// Whether only clients on this machine are served while the nodes need no password.
+    pub protected_mode: bool,
+    /// TLS toward clients.
+    pub tls: Option<ClientTls>,
+    /// TLS toward nodes.
+    pub node_tls: Option<NodeTls>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            listen: vec![Listen { address: (Ipv4Addr::LOCALHOST, 6380).into(), is_optional: false }],
+            health_listen: Vec::new(),
+            nodes: Vec::new(),
+            login: Login::default(),
+            reads: Reads::default(),
+            zone: None,
+            zones: BTreeMap::new(),
+            threads: 1,
+            max_wait: Duration::from_secs(10),
+            linger: Duration::ZERO,
+            drain_timeout: Duration::from_secs(20),
+            slow_log_over: Duration::from_millis(10),
+            max_clients: 50_000,
+            max_memory: 2 << 30,
+            protected_mode: true,
+            tls: None,
+            node_tls: None,
+        }
+    }
+}
+
+/// An address to listen on, written `IP:PORT`.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Listen {
+    /// The address.
+    pub address: SocketAddr,
+    /// Whether the text begins with `-`. As in Redis, the address is then left out if the machine does not have it.
+    pub is_optional: bool,
+}
+
+impl std::str::FromStr for Listen {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let optional = text.strip_prefix('-');
+        let address = optional
+            .unwrap_or(text)
+            .parse()
+            .map_err(|_| format!("{text:?} is no address such as 0.0.0.0:6379 or [::]:6379"))?;
+        Ok(Self { address, is_optional: optional.is_some() })
+    }
+}
+
+impl TryFrom<String> for Listen {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+/// A user and its password.
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct Login {
+    /// The user; `default` if there is none.
+    pub user: Option<String>,
+    /// The password.
+    pub password: Option<String>,
+    /// A file with the password. The proxy reads the file again for each new connection.
+    pub password_file: Option<PathBuf>,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+impl Login {
+    /// The present password, without the line break that ends a file.
+    pub(crate) fn password(&self) -> Result<Option<String>, ConfigError> {
+        let Some(path) = &self.password_file else { return Ok(self.password.clone()) };
+        Ok(Some(read(path)?.trim_end_matches(['\r', '\n']).to_owned()))
+    }
+}
+
+/// Which nodes answer reads.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct Reads {
+    /// The preferred nodes. The master answers where none of them can.
+    pub from: ReadFrom,
+    /// The greatest age of data that a replica may answer from.
+    #[serde(deserialize_with = "duration")]
+    pub max_staleness: Duration,
+    /// Whether a read always shows the writes that this proxy has acknowledged before.
+    pub own_writes: bool,
+}
+
+impl Default for Reads {
+    fn default() -> Self {
+        Self { from: ReadFrom::Master, max_staleness: Duration::from_secs(1), own_writes: true }
+    }
+}
+
+/// The nodes that answer reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[value(rename_all = "PascalCase")]
+pub enum ReadFrom {
+    /// The master.
+    Master,
+    /// The replicas.
+    Replicas,
+    /// The nodes in the zone of the proxy, the master too; the replicas if there are none.
+    Nearest,
+}
+
+/// TLS toward clients: the file of a KvCluster's nodes, or a certificate with its key.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct ClientTls {
+    /// The file that the operator writes for nodes. The file also decides about TLS toward the nodes.
+    pub bundle_file: Option<PathBuf>,
+    /// The certificate, in PEM.
+    pub cert_file: Option<PathBuf>,
+    /// The key of the certificate, in PEM.
+    pub key_file: Option<PathBuf>,
+    /// The CAs of which each client must show a certificate.
+    pub client_ca_file: Option<PathBuf>,
+}
+
+/// TLS toward nodes.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct NodeTls {
+    /// The CAs of the nodes' certificates; those of the system if there is no file.
+    pub ca_file: Option<PathBuf>,
+    /// A certificate to show to the nodes.
+    pub cert_file: Option<PathBuf>,
+    /// The key of the certificate.
+    pub key_file: Option<PathBuf>,
+    /// The name that all certificates must have; otherwise the name or address by which a node is known.
+    pub server_name: Option<String>,
+}
+
+/// Why settings cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// A file is missing or closed.
+    #[error("cannot read {}: {source}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The file has no settings of a proxy.
+    #[error("{}: {problem}", path.display())]
+    Syntax {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong, and where.
+        problem: String,
+    },
+    /// A setting has a value that cannot work.
+    #[error("{setting}: {problem}")]
+    Invalid {
+        /// The name of the setting.
+        setting: &'static str,
+        /// What the value must be.
+        problem: String,
+    },
+}
+
+/// The text of a file.
+pub(crate) fn read(path: &Path) -> Result<String, ConfigError> {
+    fs::read_to_string(path).map_err(|source| ConfigError::Unreadable { path: path.into(), source })
+}
+
+/// Host and port of `HOST:PORT` or `[IPv6]:PORT`.
+pub(crate) fn host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
+}
+
+impl Config {
+    /// Reads a file in YAML or JSON.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or has an unknown setting.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        // The lines around a mistake are left out, because one of them may have the password.
+        let syntax = |error: serde_saphyr::Error| ConfigError::Syntax {
+            path: path.into(),
+            problem: error.without_snippet().to_string(),
+        };
+        let settings: Option<Self> = serde_saphyr::from_str(&read(path)?).map_err(syntax)?;
+        Ok(settings.unwrap_or_default())
+    }
+
+    /// Checks that the settings can work.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        let must = |holds: bool, setting, problem: &str| {
+            holds.then_some(()).ok_or_else(|| ConfigError::Invalid { setting, problem: problem.into() })
+        };
+        must(!self.nodes.is_empty(), "nodes", "name at least one node, as in `kv-proxy 127.0.0.1:7000`")?;
+        for node in &self.nodes {
+            let is_address = host_and_port(node).is_some_and(|(host, _)| kv_core::host::is_host(host));
+            must(
+                is_address,
+                "nodes",
+                "each node must be HOST:PORT, without redis:// and without a password",
+            )?;
+        }
+        must(!self.listen.is_empty(), "listen", "name at least one address")?;
+        must((1..=256).contains(&self.threads), "threads", "must be 1 to 256")?;
+        must(self.max_clients > 0, "maxClients", "must be 1 or more")?;
+        must(self.max_memory >= 16 << 20, "maxMemory", "must be 16Mi or more")?;
+        const USEFUL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
+        must(USEFUL.contains(&self.reads.max_staleness), "reads.maxStaleness", "must be 100ms to 1h")?;
+        must(USEFUL.contains(&self.max_wait), "maxWait", "must be 100ms to 1h")?;
+        let Login { user, password, password_file } = &self.login;
+        must(
+            password.is_none() || password_file.is_none(),
+            "login",
+            "give password or passwordFile, not both",
+        )?;
+        must(self.login.password()?.is_some() || user.is_none(), "login", "a user needs a password")?;
+        if let Some(ClientTls { bundle_file, cert_file, key_file, client_ca_file }) = &self.tls {
+            let others = [cert_file, key_file, client_ca_file];
+            let is_whole = match bundle_file {
+                Some(_) => others.iter().all(|file| file.is_none()) && self.node_tls.is_none(),
+                None => cert_file.is_some() && key_file.is_some(),
+            };
+            must(is_whole, "tls", "give certFile and keyFile, or only bundleFile and no nodeTls")?;
+        }
+        let is_pair = |tls: &NodeTls| tls.cert_file.is_some() == tls.key_file.is_some();
+        must(self.node_tls.as_ref().is_none_or(is_pair), "nodeTls", "certFile and keyFile go together")
+    }
+}
+
+/// A number or a text, as YAML has them.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a number with a unit")]
+enum Scalar {
+    Number(u64),
+    Text(String),
+}
+
+fn text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(match Scalar::deserialize(from)? {
+        Scalar::Number(number) => number.to_string(),
+        Scalar::Text(text) => text,
+    })
+}
+
+fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    let text = text(from)?;
+    let parsed = text.parse::<jiff::SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
+    let found = parsed.or((text == "0").then_some(Duration::ZERO)).filter(|found| found.as_secs() <= 86_400);
+    found.ok_or_else(|| {
+        serde::de::Error::custom(format!("{text:?} is no duration such as 500ms or 10s, up to 24h"))
+    })
+}
+
+fn size<'de, D: Deserializer<'de>>(from: D) -> Result<usize, D::Error> {
+    let text = text(from)?;
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit.trim().to_ascii_lowercase().as_str() {
+        "" => Some(1),
+        "ki" | "kb" => Some(1 << 10),
+        "mi" | "mb" => Some(1 << 20),
+        "gi" | "gb" => Some(1 << 30),
+        _ => None,
+    };
+    let bytes = factor.and_then(|factor| digits.parse::<usize>().ok()?.checked_mul(factor));
+    bytes.ok_or_else(|| serde::de::Error::custom(format!("{text:?} is no size such as 512Mi or 2Gi")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(text: &str) -> Result<Config, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), text).unwrap();
+        let config = Config::read(file.path()).map_err(|error| error.to_string())?;
+        config.validate().map_err(|error| error.to_string())?;
+        Ok(config)
+    }
+
+    #[test]
+    fn files_are_read_as_people_save_them() {
+        for text in [
+            "nodes: [a:1]\nreads: {from: Nearest, maxStaleness: 1m30s}\nmaxMemory: 64Mi\nlinger: 0\n",
+            "\u{feff}# ours\r\nnodes:\r\n- '[::1]:1'\r\nreads:\r\n  from: Nearest\r\n  maxStaleness: 90s\r\nmaxMemory: 64mb\r\n",
+            r#"{"nodes": ["a:1"], "reads": {"from": "Nearest", "maxStaleness": "1.5m"}, "maxMemory": 67108864}"#,
+        ] {
+            let Config { reads, max_memory, .. } = load(text).unwrap();
+            assert_eq!(
+                (reads.from, reads.max_staleness.as_secs(), max_memory),
+                (ReadFrom::Nearest, 90, 64 << 20)
+            );
+        }
+    }
+
+    #[test]
+    fn a_mistake_names_its_setting_and_shows_no_password() {
+        for (text, named) in [
+            ("", "nodes: name at least one"),
+            ("nodes: ['redis://:secret@a:1']", "HOST:PORT"),
+            ("nodes: [a:1]\nlogin: {password: secret}\nthread: 2", "thread"),
+            ("nodes: [a:1]\nmaxWait: 10", "no duration"),
+            ("nodes: [a:1]\nmaxWait: -1s", "no duration"),
+            ("nodes: [a:1]\nreads: {maxStaleness: 1ms}", "reads.maxStaleness"),
+            ("nodes: [a:1]\nmaxMemory: 99999999999999999Gi", "no size"),
+            ("nodes: [a:1]\ntls: {certFile: a}", "tls: give certFile and keyFile"),
+            ("nodes: [a:1]\nlogin: {passwordFile: /no/such/file}", "/no/such/file"),
+        ] {
+            let error = load(text).unwrap_err();
+            assert!(error.contains(named) && !error.contains("secret"), "{text}: {error}");
+        }
+    }
+}

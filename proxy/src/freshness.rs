@@ -1,0 +1,207 @@
+//! How old the data of a replica are, and what share of the reads it gets for that.
+//!
+//! The proxy asks masters and replicas for their offsets. A replica that has reached an offset of its master has everything that the
+//! master had when it was asked. So the age needs no clock but the proxy's, and holds for relays and for idle masters.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Microseconds since the proxy has started. 0 stands for "never".
+pub type Micros = u64;
+
+/// The weight of a replica with fresh data.
+pub const FULL: u32 = 100;
+
+/// How long a replica that was left out must be fresh before it gets reads again.
+pub const RECOVERY: Micros = 3_000_000;
+
+/// How many offsets of a master are remembered.
+const MOST_OFFSETS: usize = 256;
+
+/// The offsets that a master has reported.
+#[derive(Debug, Default)]
+pub struct History {
+    replid: String,
+    /// When the master was last asked with this answer, and the offset. Both ascend.
+    offsets: VecDeque<(Micros, u64)>,
+}
+
+impl History {
+    /// Adds the answer to a question that left at `asked`.
+    pub fn note(&mut self, asked: Micros, replid: &str, offset: u64) {
+        if self.replid != replid || self.offsets.back().is_some_and(|last| last.1 > offset) {
+            *self = Self { replid: replid.into(), offsets: VecDeque::new() };
+        }
+        self.offsets.pop_back_if(|last| last.1 == offset);
+        self.offsets.push_back((asked, offset));
+        if self.offsets.len() > MOST_OFFSETS {
+            // Every second one of the older half goes, so a replica that is far behind still has an age.
+            let mut index = 0;
+            self.offsets.retain(|_| {
+                index += 1;
+                index % 2 == 1 || index > MOST_OFFSETS / 2
+            });
+        }
+    }
+
+    /// The time up to which a replica at this offset has all writes of the master; 0 if there is no such time.
+    pub fn as_of(&self, replid: &str, offset: u64) -> Micros {
+        let reached = self.offsets.iter().rev().find(|(_, reported)| *reported <= offset);
+        reached.filter(|_| self.replid == replid).map_or(0, |(asked, _)| *asked)
+    }
+}
+
+/// What the proxy knows of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Seen {
+    Silent,
+    Syncing,
+    /// The age of its data; `None` if the replica does not follow the master of its shard.
+    Age(Option<Micros>),
+}
+
+/// Why a replica has its weight.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reason {
+    /// The data are younger than half of `maxStaleness`.
+    InSync,
+    /// The data are older than that, and the weight falls with their age.
+    Lagging,
+    /// The data are older than `maxStaleness`.
+    Stale,
+    /// The replica was left out, and has not been in sync for long enough.
+    Recovering,
+    /// The replica copies the data of its parent.
+    Syncing,
+    #[default]
+    Silent,
+}
+
+/// The weight of one replica over time.
+#[derive(Debug, Default)]
+pub struct Scale {
+    has_served: bool,
+    is_left_out: bool,
+    fresh_since: Option<Micros>,
+}
+
+impl Scale {
+    /// The weight now, from 0 to [`FULL`].
+    pub fn weigh(&mut self, now: Micros, seen: Seen, max_staleness: Micros) -> (u32, Reason) {
+        let age = match seen {
+            Seen::Age(Some(age)) if age < max_staleness => age,
+            Seen::Age(_) => return self.leave_out(Reason::Stale),
+            Seen::Syncing => return self.leave_out(Reason::Syncing),
+            Seen::Silent => return self.leave_out(Reason::Silent),
+        };
+        let half = max_staleness / 2;
+        self.fresh_since = (age <= half).then(|| self.fresh_since.unwrap_or(now));
+        if self.is_left_out && self.fresh_since.is_none_or(|since| now - since < RECOVERY) {
+            return (0, Reason::Recovering);
+        }
+        (self.has_served, self.is_left_out) = (true, false);
+        if age <= half {
+            return (FULL, Reason::InSync);
+        }
+        let weight = (max_staleness - age) * u64::from(FULL) / (max_staleness - half);
+        (u32::try_from(weight).unwrap_or(FULL), Reason::Lagging)
+    }
+
+    fn leave_out(&mut self, reason: Reason) -> (u32, Reason) {
+        (self.is_left_out, self.fresh_since) = (self.has_served, None);
+        (0, reason)
+    }
+}
+
+/// When keys were last written through this proxy, by any client. So a pool of connections reads its own writes, too. Keys share
+/// places, which only sends some reads to the master without need.
+#[derive(Debug)]
+pub struct Written {
+    by_key: Box<[AtomicU64]>,
+    /// The last write that may have touched any key.
+    any: AtomicU64,
+}
+
+impl Written {
+    /// A table with this many places; with none, nothing is recorded.
+    pub fn new(places: usize) -> Self {
+        Self { by_key: (0..places).map(|_| AtomicU64::new(0)).collect(), any: AtomicU64::new(0) }
+    }
+
+    pub fn is_kept(&self) -> bool {
+        !self.by_key.is_empty()
+    }
+
+    fn place(&self, key: u64) -> Option<&AtomicU64> {
+        self.by_key.get((key as usize).checked_rem(self.by_key.len())?)
+    }
+
+    /// Records that a write to these keys, or without keys to any, has run before `now`.
+    pub fn note(&self, keys: &[u64], now: Micros) {
+        if keys.is_empty() && self.is_kept() {
+            self.any.fetch_max(now, Relaxed);
+        }
+        for place in keys.iter().filter_map(|key| self.place(*key)) {
+            place.fetch_max(now, Relaxed);
+        }
+    }
+
+    /// A time after the last write to any of these keys.
+    pub fn last(&self, keys: &[u64]) -> Micros {
+        let times = keys.iter().filter_map(|key| self.place(*key)).map(|place| place.load(Relaxed));
+        times.fold(self.any.load(Relaxed), u64::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Micros = 1_000_000;
+
+    #[test]
+    fn data_are_as_new_as_the_last_question_whose_offset_was_reached() {
+        let mut history = History::default();
+        [(10, 100), (20, 180), (30, 180), (40, 260)]
+            .into_iter()
+            .for_each(|(at, offset)| history.note(at, "a", offset));
+        assert_eq!([99, 100, 179, 180, 300].map(|offset| history.as_of("a", offset)), [0, 10, 10, 30, 40]);
+        assert_eq!(history.as_of("b", 300), 0, "offsets of another history say nothing");
+        (0..10_000).for_each(|n| history.note(100 + n, "a", 1000 + n));
+        assert!(history.offsets.len() <= MOST_OFFSETS);
+        assert_eq!((history.as_of("a", 100), history.as_of("a", 10_999)), (10, 10_099));
+        history.note(20_000, "b", 5);
+        assert_eq!((history.as_of("a", 20_000), history.as_of("b", 5)), (0, 20_000));
+    }
+
+    #[test]
+    fn the_weight_falls_with_age_and_returns_only_after_a_while() {
+        let mut scale = Scale::default();
+        let mut at =
+            |now: u64, age_ms: u64| scale.weigh(now * SECOND, Seen::Age(Some(age_ms * 1000)), SECOND);
+        assert_eq!(at(1, 500), (FULL, Reason::InSync));
+        assert_eq!(at(2, 750), (FULL / 2, Reason::Lagging));
+        assert_eq!(at(3, 100), (FULL, Reason::InSync), "a replica that was never left out needs no recovery");
+        assert_eq!(at(4, 1000), (0, Reason::Stale));
+        assert_eq!(at(5, 0), (0, Reason::Recovering));
+        assert_eq!(at(7, 600), (0, Reason::Recovering));
+        assert_eq!(at(8, 0), (0, Reason::Recovering), "the while begins anew");
+        assert_eq!(at(11, 0), (FULL, Reason::InSync));
+    }
+
+    #[test]
+    fn a_new_replica_serves_as_soon_as_it_has_the_data() {
+        let mut scale = Scale::default();
+        assert_eq!(scale.weigh(1, Seen::Syncing, SECOND), (0, Reason::Syncing));
+        assert_eq!(scale.weigh(2, Seen::Age(Some(0)), SECOND), (FULL, Reason::InSync));
+    }
+
+    #[test]
+    fn a_write_without_keys_counts_for_all() {
+        let written = Written::new(8);
+        written.note(&[1], 10);
+        assert_eq!([written.last(&[1]), written.last(&[2]), written.last(&[2, 1])], [10, 0, 10]);
+        written.note(&[], 20);
+        assert_eq!(written.last(&[2]), 20);
+    }
+}

@@ -1,0 +1,290 @@
+//! What the proxy tells of itself: `/livez`, `/readyz` and `/metrics` over HTTP, and the text of `PROXY INFO`.
+
+use std::convert::Infallible;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+use crate::freshness::FULL;
+use crate::shared::{NodeStatus, Shared, lock};
+use crate::stats::{BOUNDS, Failure, Stats, bound};
+use crate::worker::Crew;
+
+/// The most connections at a time. For a further one the oldest is closed, so silent connections cannot block a probe.
+const MOST_CONNECTIONS: usize = 16;
+
+/// The time limit for a whole connection.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A worker that does not answer for this long counts as stuck.
+const STUCK: Duration = Duration::from_secs(5);
+
+/// Answers requests on `listener` for as long as the process runs.
+pub async fn serve(listener: TcpListener, shared: Arc<Shared>, crew: Crew) {
+    let mut open = std::collections::VecDeque::<tokio::task::JoinHandle<_>>::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            continue;
+        };
+        open.retain(|task| !task.is_finished());
+        if let Some(oldest) = (open.len() >= MOST_CONNECTIONS).then(|| open.pop_front()).flatten() {
+            oldest.abort();
+        }
+        let (shared, crew) = (Arc::clone(&shared), crew.clone());
+        let service = service_fn(move |request| respond(request, Arc::clone(&shared), crew.clone()));
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .max_buf_size(8192)
+            .serve_connection(TokioIo::new(stream), service);
+        open.push_back(tokio::spawn(timeout(PATIENCE, connection)));
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    shared: Arc<Shared>,
+    crew: Crew,
+) -> Result<Response<String>, Infallible> {
+    let (status, text) = match (request.uri().path(), timeout(STUCK, crew.stats()).await) {
+        ("/livez" | "/readyz" | "/metrics", Err(_)) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "a thread that serves clients is stuck\n".into())
+        }
+        ("/livez", _) => (StatusCode::OK, "ok\n".into()),
+        ("/readyz", _) => shared
+            .not_ready()
+            .map_or((StatusCode::OK, "ok\n".into()), |why| (StatusCode::SERVICE_UNAVAILABLE, why + "\n")),
+        ("/metrics", Ok(stats)) => {
+            let (mut registry, mut text) = (Registry::default(), String::new());
+            registry.register_collector(Box::new(Page { shared, stats }));
+            // Writing to a String cannot fail.
+            let _ = prometheus_text::encode(&mut text, &registry);
+            (StatusCode::OK, text)
+        }
+        _ => (StatusCode::NOT_FOUND, "try /livez, /readyz or /metrics\n".into()),
+    };
+    let mut response = Response::new(text);
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, header::HeaderValue::from_static(prometheus_text::CONTENT_TYPE));
+    Ok(response)
+}
+
+/// The counts of the whole proxy: name in `PROXY INFO`, metric, help and value. The name of a counter ends with `_total`.
+fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'static str, u64); 10] {
+    [
+        (
+            "ready",
+            "ready",
+            "Whether each shard has exactly one master that answers.",
+            shared.not_ready().is_none().into(),
+        ),
+        ("connected_clients", "connected_clients", "Clients.", shared.clients.load(Relaxed) as u64),
+        (
+            "waiting_clients",
+            "waiting_clients",
+            "Clients whose request waits for a node.",
+            stats.waiting_clients as u64,
+        ),
+        (
+            "node_connections",
+            "node_connections",
+            "Connections to nodes that carry requests.",
+            stats.links as u64,
+        ),
+        (
+            "client_memory",
+            "client_memory_bytes",
+            "Requests and replies that the proxy holds.",
+            stats.memory as u64,
+        ),
+        (
+            "total_connections_received",
+            "connections_total",
+            "Connections of clients.",
+            shared.connections.load(Relaxed),
+        ),
+        (
+            "rejected_connections",
+            "rejected_connections_total",
+            "Connections beyond maxClients.",
+            shared.rejected_connections.load(Relaxed),
+        ),
+        (
+            "evicted_clients",
+            "evicted_clients_total",
+            "Clients that were closed because of maxMemory.",
+            stats.evicted_clients,
+        ),
+        ("total_retries", "retries_total", "Requests that came back without running.", stats.retries),
+        (
+            "maps_pushed",
+            "maps_pushed_total",
+            "Maps that the operator has sent.",
+            shared.maps_pushed.load(Relaxed),
+        ),
+    ]
+}
+
+fn role(node: &NodeStatus) -> &'static str {
+    if node.reason.is_some() { "replica" } else { "master" }
+}
+
+/// The age of a replica's data in microseconds, if it is known.
+fn age(shared: &Shared, status: &NodeStatus) -> Option<u64> {
+    let as_of =
+        Some(status.node.as_of.load(Relaxed)).filter(|as_of| *as_of > 0 && status.reason.is_some())?;
+    Some(shared.now().saturating_sub(as_of))
+}
+
+/// The text of `PROXY INFO`.
+pub fn info(shared: &Shared, stats: &Stats) -> String {
+    let config = &shared.config;
+    let mut text = format!(
+        "# Proxy\r\nkv_version:{}\r\nuptime_in_seconds:{}\r\nthreads:{}\r\nreads_from:{:?}\r\ntls_digest:{}\r\nnot_ready_reason:{}\r\n",
+        kv_core::VERSION,
+        shared.now() / 1_000_000,
+        config.threads,
+        config.reads.from,
+        lock(&shared.tls).digest(),
+        shared.not_ready().unwrap_or_default().replace(['\r', '\n'], " "),
+    );
+    let mut line = |name: &str, value: u64| text += &format!("{name}:{value}\r\n");
+    totals(shared, stats).into_iter().for_each(|(name, _, _, value)| line(name, value));
+    line("total_requests", stats.requests.iter().sum());
+    line("total_errors", stats.errors.iter().sum());
+    Failure::NAMES.iter().zip(stats.errors).for_each(|(name, count)| line(&format!("errors_{name}"), count));
+    text += "\r\n# Nodes\r\n";
+    for (index, status) in lock(&shared.status).nodes.iter().enumerate() {
+        let NodeStatus { node, shard, reason } = status;
+        let (requests, reads, answers) =
+            (node.requests.load(Relaxed), node.reads.load(Relaxed), u8::from(node.answers.load(Relaxed)));
+        let _ = write!(
+            text,
+            "node{index}:address={},shard={shard},role={},answers={answers},requests={requests},reads={reads}",
+            node.address,
+            role(status)
+        );
+        if let Some(reason) = reason {
+            let age = age(shared, status).map_or(-1, |age| (age / 1000).cast_signed());
+            let _ = write!(text, ",weight={},reason={reason:?},age_ms={age}", node.weight.load(Relaxed));
+        }
+        text += "\r\n";
+    }
+    text
+}
+
+/// The metrics at one moment.
+#[derive(Debug)]
+struct Page {
+    shared: Arc<Shared>,
+    stats: Stats,
+}
+
+type Label = (&'static str, String);
+
+/// Writes the series of one metric.
+fn family(
+    page: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    series: impl IntoIterator<Item = (Vec<Label>, f64)>,
+) -> fmt::Result {
+    // The library appends the suffix of counters.
+    let counter = name.strip_suffix("_total");
+    let (name, kind) = (
+        format!("kv_proxy_{}", counter.unwrap_or(name)),
+        counter.map_or(MetricType::Gauge, |_| MetricType::Counter),
+    );
+    let mut encoder = page.encode_descriptor(&name, help, None, kind)?;
+    for (labels, value) in series {
+        let mut series = encoder.encode_family(&labels)?;
+        match counter {
+            Some(_) => ConstCounter::new(value as u64).encode(series)?,
+            None => series.encode_gauge(&value)?,
+        }
+    }
+    Ok(())
+}
+
+impl Collector for Page {
+    fn encode(&self, mut page: DescriptorEncoder<'_>) -> fmt::Result {
+        let (Self { shared, stats }, page) = (self, &mut page);
+        for (_, name, help, value) in totals(shared, stats) {
+            family(page, name, help, [(Vec::new(), value as f64)])?;
+        }
+        let status = lock(&shared.status).clone();
+        let named = (0..)
+            .zip(&stats.requests)
+            .filter(|(_, count)| **count > 0)
+            .filter_map(|(id, count)| Some((status.table.get(id)?, count)));
+        let requests = named.map(|(command, count)| (vec![("command", command.name.clone())], *count as f64));
+        family(page, "requests_total", "Requests of clients.", requests)?;
+        let errors = Failure::NAMES
+            .iter()
+            .zip(stats.errors)
+            .map(|(name, count)| (vec![("cause", (*name).into())], count as f64));
+        family(page, "errors_total", "Errors that clients got.", errors)?;
+
+        let upper = |place| if place < BOUNDS { bound(place) as f64 / 1e6 } else { f64::MAX };
+        let buckets: Vec<_> =
+            stats.latencies.iter().enumerate().map(|(place, count)| (upper(place), *count)).collect();
+        let help = "Time from a request to its reply, without blocking commands and without those that need no node.";
+        page.encode_descriptor("kv_proxy_request_duration_seconds", help, None, MetricType::Histogram)?
+            .encode_histogram::<NoLabelSet>(
+            stats.latency_sum as f64 / 1e6,
+            stats.latencies.iter().sum(),
+            &buckets,
+            None,
+        )?;
+
+        let mut by_node = |name, help, value: &dyn Fn(&NodeStatus) -> Option<(Option<Label>, f64)>| {
+            let series = status.nodes.iter().filter_map(|status| {
+                let (label, value) = value(status)?;
+                let labels = [("node", status.node.address.to_string()), ("shard", status.shard.to_string())];
+                Some((labels.into_iter().chain(label).collect(), value))
+            });
+            family(page, name, help, series)
+        };
+        by_node("node_up", "Whether the node answers.", &|it| {
+            Some((Some(("role", role(it).into())), f64::from(it.node.answers.load(Relaxed))))
+        })?;
+        by_node("node_requests_total", "Requests sent to the node.", &|it| {
+            Some((None, it.node.requests.load(Relaxed) as f64))
+        })?;
+        by_node("node_reads_total", "Reads of keys sent to the node.", &|it| {
+            Some((None, it.node.reads.load(Relaxed) as f64))
+        })?;
+        by_node(
+            "replica_weight",
+            "The weight of the replica for reads, from 0 to 1, and its reason.",
+            &|it| {
+                Some((
+                    Some(("reason", format!("{:?}", it.reason?))),
+                    f64::from(it.node.weight.load(Relaxed)) / f64::from(FULL),
+                ))
+            },
+        )?;
+        by_node(
+            "replica_age_seconds",
+            "The most by which the replica's data are older than its master's.",
+            &|it| Some((None, age(shared, it)? as f64 / 1e6)),
+        )
+    }
+}

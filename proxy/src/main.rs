@@ -1,0 +1,68 @@
+//! The program `kv-proxy`.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use kv_proxy::config::{Config, Listen, ReadFrom};
+
+/// One address in front of a KvCluster, a Redis Cluster, or a master with replicas, for clients that know only a single server.
+///
+/// Options replace what the file says. The page proxy.md of the manual lists all settings.
+#[derive(Debug, Parser)]
+#[command(version)]
+struct Options {
+    /// Addresses of some nodes, as HOST:PORT
+    nodes: Vec<String>,
+    /// A file with settings, in YAML or JSON
+    #[arg(long, short, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Address for clients [default: 127.0.0.1:6380]
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Vec<Listen>,
+    /// Address for /livez, /readyz and /metrics
+    #[arg(long, value_name = "IP:PORT")]
+    health_listen: Vec<Listen>,
+    /// Which nodes answer reads [default: Master]
+    #[arg(long, value_name = "NODES", ignore_case = true)]
+    reads_from: Option<ReadFrom>,
+    /// Password with which the proxy itself asks the nodes for their roles
+    #[arg(long, env = "KV_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+    /// Threads that serve clients [default: 1]
+    #[arg(long)]
+    threads: Option<usize>,
+}
+
+fn start(options: Options) -> Result<(), kv_proxy::StartError> {
+    let mut config = options.config.as_deref().map(Config::read).transpose()?.unwrap_or_default();
+    replace(&mut config.nodes, options.nodes);
+    replace(&mut config.listen, options.listen);
+    replace(&mut config.health_listen, options.health_listen);
+    config.reads.from = options.reads_from.unwrap_or(config.reads.from);
+    config.threads = options.threads.unwrap_or(config.threads);
+    if config.login.password_file.is_none() {
+        config.login.password = options.password.or(config.login.password);
+    }
+    kv_proxy::run(config)
+}
+
+fn replace<T>(setting: &mut Vec<T>, option: Vec<T>) {
+    if !option.is_empty() {
+        *setting = option;
+    }
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
+    log.with_ansi(std::io::stderr().is_terminal()).log_internal_errors(false).init();
+    match start(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("kv-proxy: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Runs a read such as `SINTER` on values from several shards. The node's own code computes the result, on a keyspace that holds
+//! nothing else.
+
+use kv_data::command::{Args, COMMANDS, CommandError, CommandResult, Ctx, Effects, Settings};
+use kv_data::keyspace::Keyspace;
+use kv_data::resp::{Protocol, Reply};
+
+use crate::wire::{self, Value};
+
+/// The most bytes of values for one command. Other clients of the thread wait while the result is computed.
+const MOST_BYTES: usize = 16 << 20;
+
+/// The reply to `words`, where `dumps` are the replies to `DUMP` of `keys`.
+pub(super) fn run(words: &[Vec<u8>], keys: &[Vec<u8>], dumps: &[Vec<u8>], protocol: Protocol) -> Vec<u8> {
+    if dumps.iter().map(Vec::len).sum::<usize>() > MOST_BYTES {
+        return wire::error(format!(
+            "CROSSSLOT these keys are in several slots, and larger than the {} MB that the proxy combines: give them one hash tag",
+            MOST_BYTES >> 20
+        ));
+    }
+    let mut keyspace = Keyspace::new(1);
+    for (key, dump) in keys.iter().zip(dumps) {
+        let Value::Text(payload) = Value::parse(dump) else { continue };
+        if let Err(error) =
+            execute(&mut keyspace, &[b"restore", key, b"0", payload], &mut Vec::new(), protocol)
+        {
+            return wire::error(format!(
+                "ERR the proxy cannot read the value of '{}': {error}",
+                wire::shown(key)
+            ));
+        }
+    }
+    let (words, mut reply): (Vec<&[u8]>, _) = (words.iter().map(Vec::as_slice).collect(), Vec::new());
+    match execute(&mut keyspace, &words, &mut reply, protocol) {
+        Ok(()) => reply,
+        Err(error) => wire::error(error.to_string()),
+    }
+}
+
+fn execute(keyspace: &mut Keyspace, words: &[&[u8]], out: &mut Vec<u8>, protocol: Protocol) -> CommandResult {
+    let args = Args::new(words);
+    let command = COMMANDS.iter().copied().flatten().find(|command| args.is(0, command.name));
+    let command = command.ok_or(CommandError::Syntax)?;
+    command.check(args)?;
+    let mut ctx = Ctx {
+        keyspace,
+        db: 0,
+        // No key here expires, and the nodes have left out what had.
+        now: 1,
+        reply: Reply::new(out, protocol),
+        effects: &mut Effects::default(),
+        random: &mut fastrand::Rng::new(),
+        settings: &Settings { max_bulk: 4 * MOST_BYTES, cluster_enabled: false, databases: 1, obeys: false },
+    };
+    (command.handler)(&mut ctx, args)
+}

@@ -1,0 +1,160 @@
+//! Makes one reply of the replies to the parts of a request.
+
+use kv_data::resp::Protocol;
+
+use super::{Combine, Cursor, compute, info};
+use crate::wire::{self, Scanner, Value};
+
+/// How the replies to the parts of a request become one.
+#[derive(Debug)]
+pub enum Merge {
+    Combine(Combine),
+    /// A list with the next value of each of these parts.
+    Values(Vec<usize>),
+    /// The result of a command on values that were fetched with `DUMP`.
+    Compute {
+        words: Vec<Vec<u8>>,
+        keys: Vec<Vec<u8>>,
+    },
+    /// The reply of one shard to `SCAN`, with a cursor over all shards.
+    Scan {
+        cursor: Cursor,
+        shards: usize,
+    },
+}
+
+impl Merge {
+    /// The reply for the client. `writes` tells that the parts change something.
+    pub fn apply(&self, parts: &[Vec<u8>], writes: bool, protocol: Protocol) -> Vec<u8> {
+        let succeeded = parts.iter().find(|part| wire::error_text(part).is_none());
+        match (parts.iter().find_map(|part| wire::error_text(part)), succeeded) {
+            (Some(_), Some(reply)) if matches!(self, Self::Combine(Combine::AnySuccess)) => reply.clone(),
+            (Some(error), Some(_)) if writes && !error.starts_with(b"UNCERTAIN ") => wire::error(
+                [b"UNCERTAIN a part of this command has run, and another part has failed: ", error].concat(),
+            ),
+            (Some(error), _) => wire::error(error),
+            (None, _) => self
+                .join(parts, protocol)
+                .unwrap_or_else(|| wire::error("ERR the replies of the nodes do not fit together")),
+        }
+    }
+
+    fn join(&self, parts: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
+        match self {
+            Self::Combine(combine) => combine_all(*combine, parts, protocol),
+            Self::Values(origins) => {
+                let mut rests: Vec<&[u8]> =
+                    parts.iter().map(|part| Some(items(part)?.1)).collect::<Option<_>>()?;
+                let mut joined = wire::reply(protocol, |reply| reply.array(origins.len()));
+                for origin in origins {
+                    let rest = rests.get_mut(*origin)?;
+                    joined.extend_from_slice(rest.split_off(..Scanner::default().scan(rest).ok()??)?);
+                }
+                Some(joined)
+            }
+            Self::Compute { words, keys } => Some(compute::run(words, keys, parts, protocol)),
+            Self::Scan { cursor, shards } => {
+                let (_, mut rest) = items(parts.first()?)?;
+                let inner = Value::parse(rest.split_off(..Scanner::default().scan(rest).ok()??)?);
+                let next = cursor.after(inner.text().parse().ok()?, *shards)?;
+                Some(wire::reply(protocol, |reply| {
+                    reply.array(2);
+                    reply.bulk(next.to_string().as_bytes());
+                    reply.raw(rest);
+                }))
+            }
+        }
+    }
+}
+
+/// The count of a list or a map, and the bytes of its items. `None` for any other reply.
+fn items(reply: &[u8]) -> Option<(usize, &[u8])> {
+    let (count, end) =
+        wire::header(reply).ok()?.filter(|_| matches!(reply.first(), Some(b'*' | b'~' | b'%')))?;
+    Some((count?, reply.get(end..)?))
+}
+
+fn combine_all(combine: Combine, parts: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
+    let first = parts.first()?;
+    let values = || parts.iter().map(|part| Value::parse(part)).collect::<Vec<_>>();
+    let column = |values: &[Value<'_>], index: usize| -> Vec<i64> {
+        values.iter().filter_map(|value| value.at(index).integer()).collect()
+    };
+    Some(match combine {
+        Combine::First | Combine::AnySuccess => first.clone(),
+        Combine::Sum => {
+            let sum = values().iter().filter_map(Value::integer).fold(0, i64::saturating_add);
+            wire::reply(protocol, |reply| reply.integer(sum))
+        }
+        Combine::Concat => {
+            let lists: Vec<_> =
+                parts.iter().filter_map(|part| Some((*part.first()?, items(part)?))).collect();
+            let Some((kind, _)) = lists.first() else { return Some(first.clone()) };
+            let count: usize = lists.iter().map(|(_, (count, _))| count).sum();
+            let mut joined = format!("{}{count}\r\n", char::from(*kind)).into_bytes();
+            lists.iter().for_each(|(_, (_, bytes))| joined.extend_from_slice(bytes));
+            joined
+        }
+        Combine::And | Combine::SumPairs => {
+            let values = values();
+            let model = values.first()?.items();
+            wire::reply(protocol, |reply| {
+                reply.array(model.len());
+                for (index, item) in model.iter().enumerate() {
+                    let numbers = column(&values, index).into_iter();
+                    match item {
+                        Value::Text(name) => reply.bulk(name),
+                        _ if combine == Combine::And => reply.integer(numbers.min().unwrap_or(0)),
+                        _ => reply.integer(numbers.fold(0, i64::saturating_add)),
+                    }
+                }
+            })
+        }
+        Combine::Random => {
+            let keys: Vec<_> = parts.iter().filter(|part| Value::parse(part) != Value::Nil).collect();
+            fastrand::choice(keys).unwrap_or(first).clone()
+        }
+        Combine::Info => {
+            let texts: Vec<_> = values().iter().map(|value| String::from_utf8_lossy(value.bytes())).collect();
+            wire::reply(protocol, |reply| reply.verbatim(info::merge(&texts)))
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn merged(merge: Merge, writes: bool, parts: &[&str]) -> String {
+        let parts: Vec<Vec<u8>> = parts.iter().map(|part| part.replace('|', "\r\n").into_bytes()).collect();
+        String::from_utf8(merge.apply(&parts, writes, Protocol::Resp2)).unwrap().replace("\r\n", "|")
+    }
+
+    #[test]
+    fn replies_become_one() {
+        assert_eq!(
+            merged(Merge::Values(vec![0, 1, 0]), false, &["*2|$1|a|$-1|", "*1|$1|b|"]),
+            "*3|$1|a|$1|b|$-1|"
+        );
+        for (combine, parts, expected) in [
+            (Combine::Sum, &[":2|", ":3|"][..], ":5|"),
+            (Combine::Concat, &["*-1|", "*1|:1|", "*0|", "*2|:2|:3|"], "*3|:1|:2|:3|"),
+            (Combine::Concat, &["_|", "%1|+a|:1|", "%1|+b|:2|"], "%2|+a|:1|+b|:2|"),
+            (Combine::Concat, &["*-1|", "*-1|"], "*-1|"),
+            (Combine::And, &["*2|:1|:1|", "*2|:0|:1|"], "*2|:0|:1|"),
+            (Combine::SumPairs, &["*2|$1|c|:1|", "*2|$1|c|:2|"], "*2|$1|c|:3|"),
+            (Combine::Random, &["$-1|", "$1|k|"], "$1|k|"),
+            (Combine::AnySuccess, &["-NOTBUSY|", "+OK|"], "+OK|"),
+        ] {
+            assert_eq!(merged(Merge::Combine(combine), false, parts), expected, "{combine:?}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_has_run_in_part_says_so() {
+        let first = || Merge::Combine(Combine::First);
+        assert!(merged(first(), true, &["+OK|", "-OOM full|"]).starts_with("-UNCERTAIN a part"));
+        assert_eq!(merged(first(), true, &["-OOM full|", "-OOM full|"]), "-OOM full|");
+        assert_eq!(merged(first(), false, &["+OK|", "-NOPERM no|"]), "-NOPERM no|");
+    }
+}

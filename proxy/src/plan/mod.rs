@@ -1,0 +1,13 @@
+//! Which nodes a request needs, and how their replies become one. Nothing here does I/O.
+
+mod compute;
+mod cursor;
+mod handling;
+mod info;
+mod merge;
+mod split;
+
+pub use cursor::Cursor;
+pub use handling::{Combine, Handling, Local, Split};
+pub use merge::Merge;
+pub use split::{Part, split};

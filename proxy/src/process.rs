@@ -1,0 +1,227 @@
+//! The start and the end of the process, and new connections.
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::{Config, ConfigError, Listen};
+use crate::shared::{Shared, lock};
+use crate::table::Table;
+use crate::tls::{Tls, TlsError};
+use crate::view::{Kind, View};
+use crate::worker::{self, Crew, Ending};
+use crate::{health, watch};
+
+/// How many connections the system holds until the proxy takes them.
+const BACKLOG: u32 = 8192;
+
+/// Why the proxy does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The settings cannot work.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// A certificate or a key cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// An address is in use, or not one of this machine.
+    #[error("cannot listen on {address} ({setting}): {source}")]
+    Listen {
+        /// The name of the setting.
+        setting: &'static str,
+        /// The address.
+        address: SocketAddr,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The system provides no thread or event queue.
+    #[error("cannot start: {0}")]
+    System(#[from] io::Error),
+}
+
+/// Runs a proxy until SIGTERM or SIGINT has ended it.
+///
+/// # Errors
+/// If it cannot start.
+pub fn run(mut config: Config) -> Result<(), StartError> {
+    config.validate()?;
+    let tls = Tls::load(&config)?;
+    config.max_clients = fit_clients(config.max_clients);
+    // A worker that has ended would leave its clients hanging. A new process serves them again.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::abort();
+    }));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(serve(Arc::new(Shared::new(config, tls))));
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Takes all the files that the process may have. Returns how many clients they allow, if a quarter is left for links.
+fn fit_clients(wanted: usize) -> usize {
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let files = getrlimit(Resource::Nofile)
+        .current
+        .and_then(|files| usize::try_from(files).ok())
+        .unwrap_or(usize::MAX);
+    let possible = files / 4 * 3;
+    if possible < wanted {
+        tracing::info!("The limit of {files} open files allows {possible} clients; `ulimit -n` raises it");
+    }
+    wanted.min(possible)
+}
+
+fn listen(setting: &'static str, addresses: &[Listen]) -> Result<Vec<TcpListener>, StartError> {
+    let open = |address: SocketAddr| {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        if address.is_ipv6() {
+            socket2::SockRef::from(&socket).set_only_v6(true)?;
+        }
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    let opened = addresses.iter().filter_map(|&Listen { address, is_optional }| match open(address) {
+        Err(error) if is_optional && error.kind() != io::ErrorKind::AddrInUse => None,
+        outcome => Some(outcome.map_err(|source| StartError::Listen { setting, address, source })),
+    });
+    opened.collect()
+}
+
+async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
+    let config = &shared.config;
+    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    // A closed terminal does not end a server.
+    let _hangups = signal(SignalKind::hangup())?;
+    let (listeners, health) =
+        (listen("listen", &config.listen)?, listen("healthListen", &config.health_listen)?);
+    let view = Arc::new(View::new(Vec::new(), Kind::default(), Arc::new(Table::minimal())));
+    let crew = worker::start(&shared, &view, |error| {
+        tracing::error!("A thread cannot wait for its sockets: {error}");
+        std::process::exit(1);
+    })?;
+    tokio::spawn(watch::watch(Arc::clone(&shared), crew.clone(), view));
+    tokio::spawn(renew_certificates(Arc::clone(&shared)));
+    for listener in health {
+        tracing::info!("Health and metrics are at {}", listener.local_addr()?);
+        tokio::spawn(health::serve(listener, Arc::clone(&shared), crew.clone()));
+    }
+    let (stop, stopped) = tokio::sync::watch::channel(());
+    for listener in listeners {
+        tracing::info!("Clients connect to {}", listener.local_addr()?);
+        tokio::spawn(accept(listener, Arc::clone(&shared), crew.clone(), stopped.clone()));
+    }
+    drop(stopped);
+
+    signalled(&mut signals).await;
+    shared.is_ending.store(true, Relaxed);
+    tracing::info!(
+        "Asked to end; serving for {:?}, then closing each client between two requests",
+        config.linger
+    );
+    let orderly = async {
+        sleep(config.linger).await;
+        let _ = stop.send(());
+        stop.closed().await;
+        drain(&shared, &crew).await;
+    };
+    tokio::select! {
+        () = orderly => {}
+        () = signalled(&mut signals) => tracing::warn!("Asked to end again; ending at once"),
+    }
+    Ok(())
+}
+
+async fn signalled([terminate, interrupt]: &mut [Signal; 2]) {
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+}
+
+async fn drain(shared: &Shared, crew: &Crew) {
+    for ending in [Ending::Gentle, Ending::Firm] {
+        crew.tell_all(move |worker| worker.end(ending));
+        let until = Instant::now() + shared.config.drain_timeout / 2;
+        while shared.clients.load(Relaxed) > 0 && Instant::now() < until {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+    match shared.clients.load(Relaxed) {
+        0 => tracing::info!("All clients are closed"),
+        count => tracing::warn!("{count} clients still had open requests after drainTimeout"),
+    }
+}
+
+async fn accept(
+    listener: TcpListener,
+    shared: Arc<Shared>,
+    crew: Crew,
+    mut stopped: tokio::sync::watch::Receiver<()>,
+) {
+    let mut is_failing = false;
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            _ = stopped.changed() => break,
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                is_failing = false;
+                hand_over(stream, &shared, &crew);
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!("Cannot take a connection: {error}; going on to try");
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    }
+    // The system has already told these clients that they are connected.
+    for _ in 0..BACKLOG {
+        let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await else { break };
+        hand_over(stream, &shared, &crew);
+    }
+}
+
+fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
+    let Ok(mut stream) = stream.into_std() else { return };
+    if shared.clients.load(Relaxed) >= shared.config.max_clients {
+        shared.rejected_connections.fetch_add(1, Relaxed);
+        let _ = stream.write_all(b"-ERR max number of clients reached\r\n");
+        return;
+    }
+    shared.clients.fetch_add(1, Relaxed);
+    let number = shared.connections.fetch_add(1, Relaxed);
+    crew.tell(number as usize % crew.size(), move |worker| worker.adopt(stream));
+}
+
+async fn renew_certificates(shared: Arc<Shared>) {
+    let mut last_error = None;
+    while shared.config.tls.is_some() || shared.config.node_tls.is_some() {
+        sleep(Duration::from_secs(1)).await;
+        let present = lock(&shared.tls).clone();
+        match present.renewed(&shared.config).map_err(|error| error.to_string()) {
+            Ok(renewed) => {
+                last_error = None;
+                if let Some(renewed) = renewed {
+                    *lock(&shared.tls) = renewed;
+                    tracing::info!("The files of TLS have changed, and are in use");
+                }
+            }
+            Err(error) if last_error.as_ref() == Some(&error) => {}
+            Err(error) => tracing::warn!("The present certificates stay: {}", last_error.insert(error)),
+        }
+    }
+}

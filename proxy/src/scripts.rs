@@ -1,0 +1,89 @@
+//! The texts of the scripts that clients have sent.
+//!
+//! A client that has sent a script once expects `EVALSHA` to work for as long as its connection lasts. Behind the proxy another shard
+//! or a new master may lack the script. So each connection to a node loads a script before it first asks for it.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use sha1::{Digest, Sha1};
+
+/// The name of a script: its SHA-1 in lower-case hex digits.
+pub type Sha = [u8; 40];
+
+/// The most scripts that are kept. Clients of the others get `NOSCRIPT`, and send the text again.
+pub const MOST_SCRIPTS: usize = 4096;
+
+/// The most bytes of all texts.
+const MOST_BYTES: usize = 32 << 20;
+
+/// The name in a request.
+pub fn sha(word: &[u8]) -> Option<Sha> {
+    let mut sha: Sha = word.try_into().ok()?;
+    sha.make_ascii_lowercase();
+    Some(sha)
+}
+
+/// The name of a text.
+pub fn sha_of(text: &[u8]) -> Sha {
+    let mut sha = [0; 40];
+    let nibbles = Sha1::digest(text).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    for (digit, nibble) in sha.iter_mut().zip(nibbles) {
+        *digit = if nibble < 10 { b'0' + nibble } else { b'a' + nibble - 10 };
+    }
+    sha
+}
+
+/// Scripts by their names.
+#[derive(Debug, Default)]
+pub struct Scripts {
+    /// Each text, and whether a client has asked for it by name.
+    texts: HashMap<Sha, (Arc<[u8]>, bool)>,
+    bytes: usize,
+    /// How many texts nobody has asked for.
+    unused: usize,
+}
+
+impl Scripts {
+    /// Keeps a text. Where there is no room, the texts that nobody has asked for go: some applications make a script for each request.
+    pub fn keep(&mut self, sha: Sha, text: &[u8]) {
+        let is_full = |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > MOST_BYTES;
+        if self.texts.contains_key(&sha) {
+            return;
+        }
+        if is_full(self) && self.unused > 0 {
+            self.texts.retain(|_, (_, is_used)| *is_used);
+            (self.bytes, self.unused) = (self.texts.values().map(|(text, _)| text.len()).sum(), 0);
+        }
+        if !is_full(self) {
+            self.texts.insert(sha, (text.into(), false));
+            self.bytes += text.len();
+            self.unused += 1;
+        }
+    }
+
+    pub fn text(&mut self, sha: &Sha) -> Option<Arc<[u8]>> {
+        let (text, is_used) = self.texts.get_mut(sha)?;
+        self.unused -= usize::from(!std::mem::replace(is_used, true));
+        Some(Arc::clone(text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_scripts_pushes_out_none_that_is_used() {
+        let (mut scripts, used) =
+            (Scripts::default(), sha(b"E0E1F9FABFC9D4800C877A703B823AC0578FF8DB").unwrap());
+        scripts.keep(sha_of(b"return 1"), b"return 1");
+        assert!(scripts.text(&used).is_some());
+        for n in 0..3 * MOST_SCRIPTS {
+            let text = format!("return {n}.5");
+            scripts.keep(sha_of(text.as_bytes()), text.as_bytes());
+        }
+        assert!(scripts.texts.len() <= MOST_SCRIPTS);
+        assert_eq!(scripts.text(&used).as_deref(), Some(&b"return 1"[..]));
+    }
+}

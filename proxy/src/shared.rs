@@ -1,0 +1,129 @@
+//! The state that all threads of a proxy use.
+
+use std::hash::BuildHasher;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use foldhash::fast::RandomState;
+use kv_core::shard::ClusterMap;
+use serde::Deserialize;
+use tokio::sync::Notify;
+
+use crate::config::{Config, ReadFrom};
+use crate::freshness::{Micros, Reason, Written};
+use crate::scripts::Scripts;
+use crate::table::Table;
+use crate::tls::Tls;
+use crate::view::Node;
+
+/// How many places the record of writes has: 2 MB.
+const WRITTEN_PLACES: usize = 1 << 18;
+
+/// A duration as the proxy counts time.
+pub fn micros(duration: Duration) -> Micros {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// The content of a mutex. No holder leaves it half changed.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The zones that the operator tells with a map.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Zones {
+    /// The zone of this proxy.
+    pub zone: Option<String>,
+    /// The zone of each node by its name.
+    pub zones: std::collections::BTreeMap<String, String>,
+}
+
+/// What the watcher knows, for people.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// Why the proxy is not ready; `None` if it is.
+    pub not_ready: Option<String>,
+    pub nodes: Vec<NodeStatus>,
+    /// Gives the names of counted commands.
+    pub table: Arc<Table>,
+}
+
+/// A node of the present view.
+#[derive(Clone, Debug)]
+pub struct NodeStatus {
+    pub node: Arc<Node>,
+    pub shard: usize,
+    /// For a replica, why it has its weight. `None` for a master.
+    pub reason: Option<Reason>,
+}
+
+/// The state that all threads use.
+#[derive(Debug)]
+pub struct Shared {
+    pub config: Config,
+    pub written: Written,
+    pub scripts: Mutex<Scripts>,
+    pub tls: Mutex<Tls>,
+    pub status: Mutex<Status>,
+    /// The map that the operator has sent, until the watcher takes it.
+    pub pushed: Mutex<Option<(ClusterMap, Zones)>>,
+    /// The node that a redirection has named. The watcher asks it for the map first.
+    pub hint: Mutex<Option<SocketAddr>>,
+    /// Tells the watcher that a map was pushed, or that requests wait for a better one.
+    pub alarm: Notify,
+    pub is_ending: AtomicBool,
+    pub clients: AtomicUsize,
+    pub connections: AtomicU64,
+    pub rejected_connections: AtomicU64,
+    pub maps_pushed: AtomicU64,
+    started: Instant,
+    hasher: RandomState,
+}
+
+impl Shared {
+    pub fn new(config: Config, tls: Tls) -> Self {
+        let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
+        Self {
+            config,
+            written: Written::new(if needs_writes { WRITTEN_PLACES } else { 0 }),
+            scripts: Mutex::default(),
+            tls: Mutex::new(tls),
+            status: Mutex::new(Status {
+                not_ready: Some("no node has answered yet".into()),
+                ..Status::default()
+            }),
+            pushed: Mutex::default(),
+            hint: Mutex::default(),
+            alarm: Notify::new(),
+            is_ending: AtomicBool::new(false),
+            clients: AtomicUsize::new(0),
+            connections: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
+            maps_pushed: AtomicU64::new(0),
+            started: Instant::now(),
+            hasher: RandomState::default(),
+        }
+    }
+
+    /// The present time, which is never 0.
+    pub fn now(&self) -> Micros {
+        micros(self.started.elapsed()) + 1
+    }
+
+    /// The hash of a key, the same in all threads.
+    #[inline]
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        self.hasher.hash_one(key)
+    }
+
+    /// Why the proxy should get no new clients; `None` if it is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        let is_ending = self.is_ending.load(std::sync::atomic::Ordering::Relaxed);
+        is_ending
+            .then(|| "the proxy was asked to end".into())
+            .or_else(|| lock(&self.status).not_ready.clone())
+    }
+}

@@ -1,0 +1,184 @@
+//! What a worker counts. Each worker has counts of its own, which are added when somebody asks.
+
+use std::collections::VecDeque;
+
+use foldhash::HashMap;
+
+use crate::freshness::Micros;
+
+/// How many bounds the histogram of latencies has. The first is 64 µs, and each further one is twice the last.
+pub const BOUNDS: usize = 19;
+
+/// How many slow requests are kept.
+const MOST_SLOW: usize = 128;
+
+/// How many keys are counted at a time.
+const MOST_KEYS: usize = 128;
+
+/// One in this many requests counts for the hot keys.
+pub const SAMPLED: u32 = 64;
+
+/// The longest key that is shown.
+const LONGEST_KEY: usize = 128;
+
+/// Why a client got an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// A node has answered with the error.
+    Node,
+    /// The proxy does not take the request.
+    Refused,
+    /// No node could run the request within `maxWait`, or in its order.
+    Unavailable,
+    /// The outcome of a write is unknown.
+    Uncertain,
+}
+
+impl Failure {
+    pub const NAMES: [&str; 4] = ["node", "refused", "unavailable", "uncertain"];
+}
+
+/// A request that took long.
+#[derive(Clone, Debug)]
+pub struct Slow {
+    pub ended: Micros,
+    pub took: Micros,
+    pub command: u16,
+    /// The first key. Values and passwords are never kept.
+    pub key: Option<Vec<u8>>,
+    pub client: u64,
+}
+
+/// The counts of one worker, or of all.
+#[derive(Clone, Debug, Default)]
+pub struct Stats {
+    /// Requests by the id of their command.
+    pub requests: Vec<u64>,
+    /// Errors in the order of [`Failure::NAMES`].
+    pub errors: [u64; 4],
+    /// Requests that were sent again.
+    pub retries: u64,
+    /// Requests by the first bound that their latency is below. The last place counts the rest.
+    pub latencies: [u64; BOUNDS + 1],
+    pub latency_sum: Micros,
+    pub slow: VecDeque<Slow>,
+    /// The estimated requests for the most used keys.
+    pub keys: HashMap<Vec<u8>, u64>,
+    /// Clients that were closed because of `maxMemory`.
+    pub evicted_clients: u64,
+    /// The bytes that clients hold at present.
+    pub memory: usize,
+    /// The connections to nodes at present.
+    pub links: usize,
+    /// The clients that wait for a node at present.
+    pub waiting_clients: usize,
+}
+
+/// The upper bound of a place in [`Stats::latencies`].
+pub fn bound(place: usize) -> Micros {
+    64 << place
+}
+
+impl Stats {
+    #[inline]
+    pub fn count_request(&mut self, command: u16) {
+        match self.requests.get_mut(usize::from(command)) {
+            Some(count) => *count += 1,
+            None => {
+                self.requests.resize(usize::from(command), 0);
+                self.requests.push(1);
+            }
+        }
+    }
+
+    pub fn count_error(&mut self, failure: Failure) {
+        if let Some(count) = self.errors.get_mut(failure as usize) {
+            *count += 1;
+        }
+    }
+
+    #[inline]
+    pub fn count_latency(&mut self, took: Micros) {
+        let place = (u64::BITS - (took / bound(0)).leading_zeros()) as usize;
+        if let Some(count) = self.latencies.get_mut(place.min(BOUNDS)) {
+            *count += 1;
+        }
+        self.latency_sum += took;
+    }
+
+    pub fn note_slow(&mut self, mut slow: Slow) {
+        slow.key = slow.key.map(|key| shortened(&key).to_vec());
+        self.slow.truncate(MOST_SLOW - 1);
+        self.slow.push_front(slow);
+    }
+
+    /// Counts a sampled request. If the table is full, every key loses a sample, so a key that stays is a frequent one (Misra and Gries).
+    pub fn count_key(&mut self, key: &[u8]) {
+        let (key, weight) = (shortened(key), u64::from(SAMPLED));
+        if let Some(count) = self.keys.get_mut(key) {
+            *count += weight;
+        } else if self.keys.len() < MOST_KEYS {
+            self.keys.insert(key.to_vec(), weight);
+        } else {
+            self.reduce_keys(|count| count.saturating_sub(weight));
+        }
+    }
+
+    /// Lowers the count of each key, and forgets the keys without one.
+    pub fn reduce_keys(&mut self, reduce: impl Fn(u64) -> u64) {
+        self.keys.retain(|_, count| {
+            *count = reduce(*count);
+            *count > 0
+        });
+    }
+
+    /// The counts of all workers together.
+    pub fn total(all: Vec<Self>) -> Self {
+        let mut total = Self::default();
+        let add = |sums: &mut [u64], counts: &[u64]| {
+            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count)
+        };
+        for one in all {
+            total.requests.resize(total.requests.len().max(one.requests.len()), 0);
+            add(&mut total.requests, &one.requests);
+            add(&mut total.errors, &one.errors);
+            add(&mut total.latencies, &one.latencies);
+            total.retries += one.retries;
+            total.latency_sum += one.latency_sum;
+            total.evicted_clients += one.evicted_clients;
+            total.memory += one.memory;
+            total.links += one.links;
+            total.waiting_clients += one.waiting_clients;
+            total.slow.extend(one.slow);
+            one.keys.into_iter().for_each(|(key, count)| *total.keys.entry(key).or_default() += count);
+        }
+        total.slow.make_contiguous().sort_by_key(|slow| std::cmp::Reverse(slow.ended));
+        total
+    }
+}
+
+fn shortened(key: &[u8]) -> &[u8] {
+    key.get(..LONGEST_KEY).unwrap_or(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hot_key_stays_among_many_cold_ones() {
+        let mut stats = Stats::default();
+        for n in 0..10_000 {
+            stats.count_key(if n % 20 == 0 { "hot".into() } else { n.to_string() }.as_bytes());
+        }
+        assert!(stats.keys.len() <= MOST_KEYS);
+        assert_eq!(stats.keys.iter().max_by_key(|(_, count)| **count).unwrap().0, b"hot");
+    }
+
+    #[test]
+    fn a_latency_counts_below_its_bound() {
+        let mut stats = Stats::default();
+        [0, 63, 64, 127, 128, u64::MAX / 2].into_iter().for_each(|took| stats.count_latency(took));
+        assert_eq!((&stats.latencies[..3], stats.latencies[BOUNDS]), (&[2, 2, 1][..], 1));
+    }
+}

@@ -1,0 +1,260 @@
+//! What the proxy knows of commands. Arity, flags and the places of keys come from the nodes' reply to `COMMAND`. So the proxy serves
+//! whatever its nodes have, modules included. [`Handling`] adds what a proxy must do differently.
+
+use foldhash::HashMap;
+use kv_data::command::Args;
+use smallvec::SmallVec;
+
+use crate::plan::Handling;
+use crate::wire::{self, Value};
+
+/// The longest name of a command that is looked for.
+const LONGEST_NAME: usize = 64;
+
+/// Redis 6 does not tell which commands block.
+const BLOCKING: [&str; 8] =
+    ["blpop", "brpop", "brpoplpush", "blmove", "bzpopmin", "bzpopmax", "xread", "xreadgroup"];
+
+/// Redis 6 does not list subcommands. These go to several nodes.
+const SPREAD_SUBCOMMANDS: [(&str, i64); 7] = [
+    ("script|load", 3),
+    ("script|exists", -3),
+    ("script|flush", -2),
+    ("script|kill", 2),
+    ("config|set", -4),
+    ("acl|setuser", -3),
+    ("acl|deluser", -3),
+];
+
+/// The indices of a request's keys.
+pub type KeyPlaces = SmallVec<[usize; 4]>;
+
+/// A command, or a subcommand.
+#[derive(Clone, Debug)]
+pub struct Command {
+    /// The place in the table. It stays when the table is read again.
+    pub id: u16,
+    /// The name in lower case; `config|get` for a subcommand.
+    pub name: String,
+    pub handling: Handling,
+    /// Whether the command changes nothing, so that it can run twice.
+    pub reads_only: bool,
+    /// Whether the command may make its connection wait.
+    pub blocks: bool,
+    arity: i64,
+    keys: Vec<KeySpec>,
+    is_container: bool,
+}
+
+/// Where some keys of a command are.
+#[derive(Clone, Debug)]
+struct KeySpec {
+    begin: Begin,
+    find: Find,
+}
+
+#[derive(Clone, Debug)]
+enum Begin {
+    Index(usize),
+    /// Behind a word, which is looked for from an index on. A negative index counts from the end, and the search goes backward.
+    Keyword(String, i64),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Find {
+    /// Up to `last`, which counts from the end if it is negative. With a `limit` of 2, only half of these arguments are keys.
+    Range { last: i64, step: usize, limit: usize },
+    /// As many as the argument at `count` says, from `first` on.
+    Counted { count: usize, first: usize, step: usize },
+}
+
+/// All commands.
+#[derive(Clone, Debug, Default)]
+pub struct Table {
+    commands: Vec<Command>,
+    by_name: HashMap<Box<[u8]>, u16>,
+    /// Whether a node has told its commands.
+    pub is_complete: bool,
+}
+
+impl Table {
+    /// The commands that the proxy answers before it has reached any node.
+    pub fn minimal() -> Self {
+        let mut table = Self::default();
+        for (name, arity) in [("auth", -2), ("hello", -1), ("quit", -1), ("ping", -1), ("proxy", -2)] {
+            table.add(&Value::List(vec![Value::Text(name.as_bytes()), Value::Integer(arity)]));
+        }
+        table
+    }
+
+    /// This table with the commands of a reply to `COMMAND`.
+    pub fn learn(&self, reply: &Value<'_>) -> Self {
+        let mut table = Self { is_complete: true, ..self.clone() };
+        for row in reply.items() {
+            table.add(row);
+            row.at(9).items().iter().for_each(|subcommand| table.add(subcommand));
+        }
+        for (name, arity) in SPREAD_SUBCOMMANDS {
+            let container = name.split('|').next().and_then(|name| table.by_name.get(name.as_bytes()));
+            if let Some(container) = container.and_then(|id| table.commands.get_mut(usize::from(*id))) {
+                container.is_container = true;
+                if !table.by_name.contains_key(name.as_bytes()) {
+                    table.add(&Value::List(vec![Value::Text(name.as_bytes()), Value::Integer(arity)]));
+                }
+            }
+        }
+        table
+    }
+
+    fn add(&mut self, row: &Value<'_>) {
+        let name = row.at(0).text().to_ascii_lowercase();
+        let known = self.by_name.get(name.as_bytes()).copied();
+        let Some(id) = known.or(u16::try_from(self.commands.len()).ok()) else { return };
+        let has = |flag: &str| row.at(2).items().iter().any(|item| item.text() == flag);
+        let keys = key_specs(row, has("movablekeys"));
+        let handling = Handling::of(&name);
+        let may_write = has("write") || has("may_replicate") || handling.may_write();
+        let command = Command {
+            id,
+            handling,
+            reads_only: !may_write && (has("readonly") || (keys.is_empty() && !has("module"))),
+            blocks: has("blocking") || BLOCKING.contains(&name.as_str()),
+            arity: row.at(1).integer().unwrap_or(-1),
+            keys,
+            is_container: !row.at(9).items().is_empty(),
+            name,
+        };
+        self.by_name.insert(command.name.as_bytes().into(), id);
+        match self.commands.get_mut(usize::from(id)) {
+            Some(old) => *old = command,
+            None => self.commands.push(command),
+        }
+    }
+
+    pub fn get(&self, id: u16) -> Option<&Command> {
+        self.commands.get(usize::from(id))
+    }
+
+    /// The command of a request: its subcommand if the table has that.
+    #[inline]
+    pub fn find(&self, args: Args<'_>) -> Option<&Command> {
+        let command = self.named(&[args.at(0)]).filter(|_| !args.at(0).contains(&b'|'))?;
+        if command.is_container && args.len() > 1 {
+            return self.named(&[args.at(0), b"|", args.at(1)]).or(Some(command));
+        }
+        Some(command)
+    }
+
+    #[inline]
+    fn named(&self, pieces: &[&[u8]]) -> Option<&Command> {
+        let (mut name, mut length) = ([0; LONGEST_NAME], 0);
+        for byte in pieces.iter().copied().flatten() {
+            *name.get_mut(length)? = byte.to_ascii_lowercase();
+            length += 1;
+        }
+        self.get(*self.by_name.get(name.get(..length)?)?)
+    }
+}
+
+fn key_specs(row: &Value<'_>, are_movable: bool) -> Vec<KeySpec> {
+    let number = |value: &Value<'_>| value.integer().and_then(|number| usize::try_from(number).ok());
+    if !are_movable {
+        let (first, last) = (row.at(3).integer().unwrap_or(0), row.at(4).integer().unwrap_or(0));
+        let find = Find::Range {
+            last: if last < 0 { last } else { last.saturating_sub(first) },
+            step: number(row.at(5)).unwrap_or(1),
+            limit: 0,
+        };
+        let begin = number(row.at(3)).filter(|first| *first > 0).map(Begin::Index);
+        return begin.map(|begin| KeySpec { begin, find }).into_iter().collect();
+    }
+    let read = |spec: &Value<'_>| {
+        let (begin, find) = (spec.get("begin_search").get("spec"), spec.get("find_keys").get("spec"));
+        let begin = match number(begin.get("index")) {
+            Some(index) => Begin::Index(index),
+            None => Begin::Keyword(begin.get("keyword").text().into(), begin.get("startfrom").integer()?),
+        };
+        let step = number(find.get("keystep"))?;
+        let find = match number(find.get("keynumidx")) {
+            Some(count) => Find::Counted { count, first: number(find.get("firstkey"))?, step },
+            None => {
+                Find::Range { last: find.get("lastkey").integer()?, step, limit: number(find.get("limit"))? }
+            }
+        };
+        Some(KeySpec { begin, find })
+    };
+    row.at(8).items().iter().filter_map(read).collect()
+}
+
+impl Command {
+    /// Whether the command takes this many words, its name included.
+    #[inline]
+    pub fn takes(&self, count: usize) -> bool {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        count == self.arity || (self.arity < 0 && count + self.arity >= 0)
+    }
+
+    /// The error for a wrong number of arguments.
+    pub fn arity_error(&self) -> String {
+        format!("ERR wrong number of arguments for '{}' command", self.name)
+    }
+
+    /// The indices of the keys. A malformed request may have none; its node reports the mistake.
+    #[inline]
+    pub fn keys(&self, args: Args<'_>) -> KeyPlaces {
+        let mut places = KeyPlaces::new();
+        match self.keys.as_slice() {
+            [KeySpec { begin: Begin::Index(index), find: Find::Range { last: 0, .. } }]
+                if *index < args.len() =>
+            {
+                places.push(*index);
+            }
+            specs => places.extend(specs.iter().filter_map(|spec| spec.places(args)).flatten()),
+        }
+        // MIGRATE has an empty key where others follow.
+        if places.len() > 1 && self.name == "migrate" {
+            places.retain(|place| !args.at(*place).is_empty());
+        }
+        places
+    }
+}
+
+impl KeySpec {
+    fn places(&self, args: Args<'_>) -> Option<impl Iterator<Item = usize>> {
+        let count = args.len();
+        let from_end = |back: i64| count.checked_sub(usize::try_from(back.unsigned_abs()).ok()?);
+        let begin = match &self.begin {
+            Begin::Index(index) => *index,
+            Begin::Keyword(word, from) => match usize::try_from(*from) {
+                Ok(from) => (from..count).find(|at| args.is(*at, word))? + 1,
+                Err(_) => (1..=from_end(*from)?).rfind(|at| args.is(*at, word))? + 1,
+            },
+        };
+        let (first, end, step) = match self.find {
+            Find::Range { last, step, limit } => match usize::try_from(last) {
+                Ok(last) => (begin, begin.checked_add(last)?.checked_add(1)?, step),
+                Err(_) if limit > 1 => (begin, begin + count.checked_sub(begin)? / limit, step),
+                Err(_) => (begin, from_end(last)? + 1, step),
+            },
+            Find::Counted { count: at, first, step } => {
+                let keys = usize::try_from(args.integer(begin.checked_add(at)?).ok()?).ok()?;
+                let first = begin.checked_add(first)?;
+                (first, first.checked_add(keys.checked_mul(step)?)?, step)
+            }
+        };
+        (end <= count).then(|| (first..end).step_by(step.max(1)))
+    }
+}
+
+/// The error for a command that the nodes do not have, in the words of Redis.
+pub fn unknown_command(args: Args<'_>) -> String {
+    let mut text = format!("ERR unknown command '{}', with args beginning with: ", wire::shown(args.at(0)));
+    let start = text.len();
+    for arg in args.from(1) {
+        if text.len() - start >= 128 {
+            break;
+        }
+        text += &format!("'{}' ", wire::shown(arg));
+    }
+    text
+}

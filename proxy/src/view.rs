@@ -1,0 +1,212 @@
+//! The nodes behind the proxy, and which of them serves which slot.
+
+use std::hash::{Hash, Hasher};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+
+use kv_core::slot::{SLOT_COUNT, Slot};
+use tokio::sync::Notify;
+
+use crate::config::ReadFrom;
+use crate::freshness::{FULL, Micros};
+use crate::table::Table;
+
+/// A server. The watcher writes what it finds out, and workers read it for each request.
+#[derive(Debug)]
+pub struct Node {
+    /// A number that no other node has had.
+    pub id: u64,
+    pub address: SocketAddr,
+    /// The name by which the node was found, or its IP address. A certificate must have it.
+    pub host: String,
+    /// Whether the node has answered the watcher's last question.
+    pub answers: AtomicBool,
+    /// Whether the node is in the zone of the proxy.
+    pub is_near: AtomicBool,
+    /// The time up to which this replica has all writes of its master.
+    pub as_of: AtomicU64,
+    /// The weight of this replica for reads.
+    pub weight: AtomicU32,
+    /// Requests that workers have sent here.
+    pub requests: AtomicU64,
+    /// The reads of keys among these requests.
+    pub reads: AtomicU64,
+    /// Has the watcher ask the node at once.
+    pub hurry: Notify,
+}
+
+impl Node {
+    pub fn new(address: SocketAddr, host: &str) -> Arc<Self> {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Arc::new(Self {
+            id: NEXT.fetch_add(1, Relaxed),
+            address,
+            host: host.into(),
+            answers: AtomicBool::new(false),
+            is_near: AtomicBool::new(false),
+            as_of: AtomicU64::new(0),
+            weight: AtomicU32::new(0),
+            requests: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            hurry: Notify::new(),
+        })
+    }
+}
+
+/// A master with its replicas.
+#[derive(Clone, Debug)]
+pub struct Shard {
+    pub master: Arc<Node>,
+    pub replicas: Vec<Arc<Node>>,
+    /// The first and the last slot of each range, ascending.
+    pub slots: Vec<(Slot, Slot)>,
+}
+
+impl Shard {
+    /// A slot that leads to this shard, also after its master has changed.
+    pub fn slot(&self) -> Slot {
+        self.slots.first().map_or(0, |range| range.0)
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        std::iter::once(&self.master).chain(&self.replicas)
+    }
+
+    /// The replica for a read that needs all writes up to `needed`; `None` for the master. `draw` gives a number below its argument.
+    ///
+    /// Replicas share the reads by weight. The master gets what their weights together lack of one full weight.
+    pub fn reader(
+        &self,
+        from: ReadFrom,
+        needed: Micros,
+        draw: impl FnOnce(u32) -> u32,
+    ) -> Option<&Arc<Node>> {
+        let weight =
+            |node: &Node| if node.as_of.load(Relaxed) > needed { node.weight.load(Relaxed) } else { 0 };
+        let is_near = |node: &Node| from == ReadFrom::Nearest && node.is_near.load(Relaxed);
+        let master_is_near = is_near(&self.master);
+        let stays_near = master_is_near || self.replicas.iter().any(|node| is_near(node) && weight(node) > 0);
+        let chosen = || self.replicas.iter().filter(|node| !stays_near || is_near(node));
+        let total = chosen().map(|node| weight(node)).sum::<u32>() + if master_is_near { FULL } else { 0 };
+        let mut left = draw(total.max(FULL));
+        chosen().find(|node| left.checked_sub(weight(node)).map(|rest| left = rest).is_none())
+    }
+}
+
+/// What the servers say of themselves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Kind {
+    /// Whether they form a cluster, in contrast to one master with replicas.
+    pub is_cluster: bool,
+    /// Whether they are KV nodes.
+    pub is_kv: bool,
+    /// `server` of `HELLO`.
+    pub server: String,
+    /// `version` of `HELLO`.
+    pub version: String,
+}
+
+/// All that workers need to route requests. A change makes a new view.
+#[derive(Debug)]
+pub struct View {
+    /// The shards in the order of their slots.
+    pub shards: Vec<Shard>,
+    /// A hash of masters and slots, the same in each proxy.
+    pub map: u64,
+    pub kind: Kind,
+    pub table: Arc<Table>,
+    /// The index of each slot's shard.
+    owners: Box<[u16]>,
+}
+
+impl View {
+    pub fn new(mut shards: Vec<Shard>, kind: Kind, table: Arc<Table>) -> Self {
+        shards.iter_mut().for_each(|shard| shard.slots.sort_unstable());
+        shards.sort_by_key(Shard::slot);
+        let mut owners = vec![u16::MAX; usize::from(SLOT_COUNT)].into_boxed_slice();
+        let mut hasher = std::hash::DefaultHasher::new();
+        for (index, shard) in (0..u16::MAX).zip(&shards) {
+            (shard.master.address, &shard.slots).hash(&mut hasher);
+            for &(first, last) in &shard.slots {
+                owners.get_mut(usize::from(first)..=usize::from(last)).unwrap_or_default().fill(index);
+            }
+        }
+        Self { shards, map: hasher.finish(), kind, table, owners }
+    }
+
+    /// The shard that has a slot, and its index.
+    #[inline]
+    pub fn shard(&self, slot: Slot) -> Option<(usize, &Shard)> {
+        let index = usize::from(*self.owners.get(usize::from(slot))?);
+        Some((index, self.shards.get(index)?))
+    }
+
+    /// Whether one master takes keys of all slots in one command, and has databases.
+    pub fn is_one_server(&self) -> bool {
+        !self.kind.is_cluster || (self.kind.is_kv && self.shards.len() == 1)
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.shards.iter().flat_map(Shard::nodes)
+    }
+
+    pub fn masters(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.shards.iter().map(|shard| &shard.master)
+    }
+
+    /// The master for requests that any master can answer: the first one that answers.
+    pub fn any_master(&self) -> Option<&Arc<Node>> {
+        self.masters().find(|node| node.answers.load(Relaxed)).or_else(|| self.masters().next())
+    }
+
+    pub fn is_master(&self, node: &Node) -> bool {
+        self.masters().any(|master| master.id == node.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A shard whose replicas have these weights, are complete up to these times, and are near or not.
+    fn shard(master_is_near: bool, replicas: &[(u32, Micros, bool)]) -> Shard {
+        let node = |port: usize, &(weight, as_of, is_near): &(u32, Micros, bool)| {
+            let node = Node::new(([127, 0, 0, 1], port as u16).into(), "");
+            node.weight.store(weight, Relaxed);
+            node.as_of.store(as_of, Relaxed);
+            node.is_near.store(is_near, Relaxed);
+            node
+        };
+        let replicas = replicas.iter().enumerate().map(|(index, it)| node(index + 1, it)).collect();
+        Shard { master: node(0, &(0, 0, master_is_near)), replicas, slots: Vec::new() }
+    }
+
+    /// The percent of reads that the master and each replica get.
+    fn shares(shard: &Shard, from: ReadFrom, needed: Micros) -> Vec<u32> {
+        let mut shares = vec![0; shard.replicas.len() + 1];
+        for percent in 0..100 {
+            let reader = shard.reader(from, needed, |below| below * percent / 100);
+            shares[reader.map_or(0, |node| usize::from(node.address.port()))] += 1;
+        }
+        shares
+    }
+
+    #[test]
+    fn replicas_share_reads_by_weight_and_the_master_takes_the_rest() {
+        let of = |replicas: &[_], needed| shares(&shard(false, replicas), ReadFrom::Replicas, needed);
+        assert_eq!(of(&[(100, 9, false), (25, 9, false)], 0), [0, 80, 20]);
+        assert_eq!(of(&[(30, 9, false), (0, 9, false)], 0), [70, 30, 0]);
+        assert_eq!(of(&[(100, 5, false), (100, 9, false)], 5), [0, 0, 100], "the first lacks a write");
+        assert_eq!(of(&[], 0), [100]);
+    }
+
+    #[test]
+    fn the_nearest_nodes_get_all_reads_while_they_are_good() {
+        let of = |master, replicas: &[_]| shares(&shard(master, replicas), ReadFrom::Nearest, 0);
+        assert_eq!(of(false, &[(100, 9, false), (100, 9, true)]), [0, 0, 100]);
+        assert_eq!(of(true, &[(100, 9, false), (100, 9, true)]), [50, 0, 50]);
+        assert_eq!(of(false, &[(100, 9, false), (0, 9, true)]), [0, 100, 0]);
+    }
+}

@@ -1,0 +1,286 @@
+//! The watcher: finds out which node is what, and tells the workers.
+//!
+//! A task for each node asks it for its role and offset (`probe`). `survey` draws the conclusions. The map of a cluster comes from the
+//! operator, and from `CLUSTER SLOTS` of one node: every second, and at once when requests wait.
+
+mod layout;
+mod probe;
+mod survey;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use foldhash::HashMap;
+use layout::{Address, Layout};
+use probe::{Event, Orders};
+use survey::Survey;
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::freshness::Micros;
+use crate::shared::{NodeStatus, Shared, Status, Zones, lock};
+use crate::view::{Node, Shard, View};
+use crate::worker::Crew;
+
+const SECOND: Micros = 1_000_000;
+
+/// How often the map is asked for: as a rule, and while requests wait.
+const MAP_PERIOD: Micros = SECOND;
+const EAGER_PERIOD: Micros = 10_000;
+
+/// How often the names of the settings are resolved: as a rule, and while the proxy is not ready.
+const SEED_PERIOD: Micros = 10 * SECOND;
+const EAGER_SEED_PERIOD: Micros = SECOND / 2;
+
+/// How long the resolution of a name may take.
+const RESOLVING: Duration = Duration::from_secs(3);
+
+/// A node with its task.
+struct Probed {
+    node: Arc<Node>,
+    orders: Arc<Orders>,
+    task: JoinHandle<()>,
+}
+
+struct Watcher {
+    shared: Arc<Shared>,
+    crew: Crew,
+    view: Arc<View>,
+    survey: Survey,
+    probed: HashMap<SocketAddr, Probed>,
+    events: mpsc::UnboundedSender<Event>,
+    /// The node that is asked for the map.
+    source: Option<SocketAddr>,
+    zones: (Option<String>, HashMap<SocketAddr, String>),
+    asked_map: Micros,
+    asked_seeds: Micros,
+    /// Whether requests have been waiting since the map was last asked for.
+    is_alarmed: bool,
+    last_alarm: Micros,
+    last_report: Micros,
+}
+
+/// Watches the nodes for as long as the process runs.
+pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
+    let (events, mut inbox) = mpsc::unbounded_channel();
+    let zones = (shared.config.zone.clone(), shared.config.zones.clone().into_iter().collect());
+    let mut watcher = Watcher {
+        survey: Survey::new(
+            crate::shared::micros(shared.config.reads.max_staleness),
+            Arc::clone(&view.table),
+        ),
+        shared: Arc::clone(&shared),
+        crew,
+        view,
+        probed: HashMap::default(),
+        events,
+        source: None,
+        zones,
+        asked_map: 0,
+        asked_seeds: 0,
+        is_alarmed: false,
+        last_alarm: 0,
+        last_report: 0,
+    };
+    let (mut ticks, mut lookups) = (interval(Duration::from_millis(100)), JoinSet::new());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let pause = (watcher.asked_map + EAGER_PERIOD).saturating_sub(shared.now());
+        tokio::select! {
+            Some(event) = inbox.recv() => watcher.take(event),
+            Some(Ok(seeds)) = lookups.join_next() => watcher.survey.take_seeds(seeds),
+            () = shared.alarm.notified(), if !watcher.is_alarmed => watcher.is_alarmed = true,
+            () = tokio::time::sleep(Duration::from_micros(pause)), if watcher.is_alarmed => {}
+            _ = ticks.tick() => {}
+        }
+        while let Ok(event) = inbox.try_recv() {
+            watcher.take(event);
+        }
+        if lookups.is_empty() && watcher.are_seeds_due() {
+            lookups.spawn(resolve(shared.config.nodes.clone()));
+        }
+        watcher.step();
+    }
+}
+
+/// The addresses of the nodes that the settings name, or why there are none.
+async fn resolve(names: Vec<String>) -> Result<Vec<Address>, String> {
+    let (mut found, mut problem) = (Vec::new(), String::new());
+    for (host, port) in names.iter().filter_map(|name| crate::config::host_and_port(name)) {
+        match timeout(RESOLVING, tokio::net::lookup_host((host, port))).await {
+            Ok(Ok(addresses)) => found.extend(addresses.map(|socket| Address { socket, host: host.into() })),
+            Ok(Err(error)) => problem = format!("cannot resolve {host}: {error}"),
+            Err(_) => problem = format!("cannot resolve {host} within {RESOLVING:?}"),
+        }
+    }
+    if found.is_empty() { Err(problem) } else { Ok(found) }
+}
+
+impl Watcher {
+    fn are_seeds_due(&mut self) -> bool {
+        let period =
+            if lock(&self.shared.status).not_ready.is_some() { EAGER_SEED_PERIOD } else { SEED_PERIOD };
+        let is_due = self.asked_seeds == 0 || self.shared.now() - self.asked_seeds >= period;
+        if is_due {
+            self.asked_seeds = self.shared.now();
+        }
+        is_due
+    }
+
+    fn take(&mut self, event: Event) {
+        let node = event.node;
+        if self.probed.get(&node.address).is_some_and(|probed| probed.node.id == node.id) {
+            node.answers.store(event.sample.is_ok(), Relaxed);
+            self.survey.take(node.address, event.sample);
+        }
+    }
+
+    fn step(&mut self) {
+        let now = self.shared.now();
+        if let Some((map, Zones { zone, zones })) = lock(&self.shared.pushed).take() {
+            let members = map.shards.iter().flat_map(|shard| &shard.members);
+            let placed = members.filter_map(|member| {
+                Some((Address::of(map.addresses.get(&member.id)?)?.socket, zones.get(&member.name)?.clone()))
+            });
+            self.zones =
+                (zone.or(self.zones.0.take()), placed.chain(self.shared.config.zones.clone()).collect());
+            self.survey.take_map(now, Layout::of_map(&map));
+        }
+        if self.survey.take_changed() {
+            self.start_probes();
+            self.publish_view(now);
+            self.last_report = 0;
+        }
+        self.weigh(now);
+        if now - self.asked_map >= if self.is_alarmed { EAGER_PERIOD } else { MAP_PERIOD }
+            || self.source.is_none()
+        {
+            self.ask_for_map(now);
+        }
+    }
+
+    /// Has a task for each node that the survey needs, and for none else.
+    fn start_probes(&mut self) {
+        for Address { socket, host } in self.survey.addresses() {
+            self.probed.entry(socket).or_insert_with(|| {
+                let (node, orders) = (Node::new(socket, &host), Arc::new(Orders::default()));
+                let probe = probe::run(
+                    Arc::clone(&self.shared),
+                    Arc::clone(&node),
+                    Arc::clone(&orders),
+                    self.events.clone(),
+                );
+                Probed { node, orders, task: tokio::spawn(probe) }
+            });
+        }
+    }
+
+    /// Ends the tasks of nodes that neither the survey nor a link needs. The watcher and the task hold two references to a node.
+    fn stop_probes(&mut self) {
+        let needed: foldhash::HashSet<_> =
+            self.survey.addresses().into_iter().map(|address| address.socket).collect();
+        for (address, probed) in self
+            .probed
+            .extract_if(|address, probed| !needed.contains(address) && Arc::strong_count(&probed.node) <= 2)
+        {
+            probed.task.abort();
+            self.survey.forget(address);
+        }
+    }
+
+    fn publish_view(&mut self, now: Micros) {
+        let Some((kind, table)) = self.survey.kind() else { return };
+        let node =
+            |address: &Address| self.probed.get(&address.socket).map(|probed| Arc::clone(&probed.node));
+        let shards = self.survey.layout().0.iter().filter_map(|shard| {
+            Some(Shard {
+                master: node(&shard.master)?,
+                replicas: shard.replicas.iter().filter_map(node).collect(),
+                slots: shard.slots.clone(),
+            })
+        });
+        let view = Arc::new(View::new(shards.collect(), kind, table));
+        let ids = |view: &View| view.nodes().map(|node| node.id).collect::<Vec<_>>();
+        let old = &self.view;
+        if view.map == old.map
+            && view.kind == old.kind
+            && Arc::ptr_eq(&view.table, &old.table)
+            && ids(&view) == ids(old)
+        {
+            return;
+        }
+        if view.map != old.map {
+            // A key may have come to a shard whose replicas do not have it yet.
+            self.shared.written.note(&[], now);
+            view.nodes().for_each(|node| node.hurry.notify_one());
+            let masters =
+                |view: &View| view.masters().map(|node| node.address.to_string()).collect::<Vec<_>>();
+            if masters(&view) != masters(old) {
+                tracing::info!("The masters are now: [{}]", masters(&view).join(" "));
+            }
+        }
+        self.view = Arc::clone(&view);
+        self.crew.tell_all(move |worker| worker.show(Arc::clone(&view)));
+    }
+
+    /// Gives each replica its age and its weight, and now and then says how things are.
+    fn weigh(&mut self, now: Micros) {
+        let is_due = self.last_report == 0 || now - self.last_report >= SECOND / 20;
+        for (address, as_of, weight) in self.survey.weigh(now, is_due) {
+            if let Some(Probed { node, .. }) = self.probed.get(&address) {
+                node.as_of.store(as_of, Relaxed);
+                node.weight.store(weight, Relaxed);
+            }
+        }
+        if !is_due {
+            return;
+        }
+        self.last_report = now;
+        let mut nodes = Vec::new();
+        for (index, shard) in self.view.shards.iter().enumerate() {
+            for node in shard.nodes() {
+                let zone =
+                    self.zones.1.get(&node.address).map(String::as_str).or(self.survey.zone(node.address));
+                node.is_near.store(zone.is_some() && zone == self.zones.0.as_deref(), Relaxed);
+                let reason = (node.id != shard.master.id).then(|| self.survey.reason(node.address));
+                nodes.push(NodeStatus { node: Arc::clone(node), shard: index, reason });
+            }
+        }
+        let status =
+            Status { not_ready: self.survey.not_ready(), nodes, table: Arc::clone(&self.view.table) };
+        let earlier = std::mem::replace(&mut *lock(&self.shared.status), status.clone());
+        match status.not_ready {
+            reason if reason == earlier.not_ready => {}
+            Some(reason) => tracing::warn!("Not ready: {reason}"),
+            None => tracing::info!("Ready"),
+        }
+    }
+
+    fn ask_for_map(&mut self, now: Micros) {
+        let was_alarmed = std::mem::take(&mut self.is_alarmed);
+        self.asked_map = now;
+        if was_alarmed && !self.view.kind.is_cluster {
+            self.probed.values().for_each(|probed| probed.node.hurry.notify_one());
+        }
+        if !was_alarmed {
+            self.stop_probes();
+        }
+        let answers = |address: &SocketAddr| {
+            self.probed.get(address).is_some_and(|probed| probed.node.answers.load(Relaxed))
+        };
+        let hint = lock(&self.shared.hint).take().filter(answers);
+        // The same node is asked as long as its map does well. Maps of several nodes in turn would differ back and forth.
+        let is_doubted = was_alarmed && now - std::mem::replace(&mut self.last_alarm, now) < SECOND;
+        let kept = self.source.filter(answers).filter(|source| !is_doubted && self.survey.has_map(*source));
+        let other = || fastrand::choice(self.probed.keys().copied().filter(answers).collect::<Vec<_>>());
+        self.source = hint.or(kept).or_else(other);
+        if let Some(probed) = self.source.and_then(|source| self.probed.get(&source)) {
+            probed.orders.wants_map.store(true, Relaxed);
+            probed.orders.wants_table.store(self.survey.wants_table(now), Relaxed);
+            probed.node.hurry.notify_one();
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Asks one node again and again for its role and its offset, and on request for the map and the commands.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use foldhash::HashMap;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::layout::{Address, Layout};
+use super::survey::{Replication, Sample};
+use crate::config::ReadFrom;
+use crate::shared::{Shared, lock};
+use crate::view::{Kind, Node};
+use crate::wire::{self, Scanner, Value, field};
+
+/// After this time without an answer a node counts as silent. The question stays open.
+const SILENT: Duration = Duration::from_secs(1);
+
+/// After this time the connection is given up.
+const GIVE_UP: Duration = Duration::from_secs(10);
+
+/// How often a node is asked if no read depends on the answer.
+const CALM: Duration = Duration::from_millis(500);
+
+/// The shortest time between two questions.
+const LEAST: Duration = Duration::from_millis(1);
+
+/// How long the address of a name is used.
+const NAME_LASTS: Duration = Duration::from_secs(2);
+
+/// The largest reply. The map of a thousand shards with scattered slots is smaller.
+const MOST_BYTES: usize = 64 << 20;
+
+/// What the watcher wants of a node beside its role.
+#[derive(Debug, Default)]
+pub struct Orders {
+    pub wants_map: AtomicBool,
+    pub wants_table: AtomicBool,
+}
+
+/// An answer of a node, or why there is none.
+pub struct Event {
+    pub node: Arc<Node>,
+    pub sample: Result<Sample, String>,
+}
+
+/// Asks a node until the task is aborted.
+pub async fn run(shared: Arc<Shared>, node: Arc<Node>, orders: Arc<Orders>, events: UnboundedSender<Event>) {
+    let reads = shared.config.reads;
+    let period = match reads.from {
+        ReadFrom::Master => CALM,
+        _ => (reads.max_staleness / 10).min(Duration::from_millis(100)),
+    };
+    let tell = |sample| drop(events.send(Event { node: Arc::clone(&node), sample }));
+    let mut line = None;
+    loop {
+        let sample = {
+            let mut asking = std::pin::pin!(timeout(GIVE_UP, ask(&shared, &node, &orders, &mut line)));
+            match timeout(SILENT, &mut asking).await {
+                Ok(outcome) => outcome,
+                Err(_) => {
+                    tell(Err("it does not answer".into()));
+                    asking.await
+                }
+            }
+        };
+        let sample = sample.unwrap_or_else(|_| Err(io::Error::other("it does not answer")));
+        line = line.filter(|_| sample.is_ok());
+        let least = if sample.is_ok() { LEAST } else { 20 * LEAST };
+        tell(sample.map_err(|error| error.to_string()));
+        sleep(least).await;
+        let _ = timeout(period, node.hurry.notified()).await;
+    }
+}
+
+async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Line>) -> io::Result<Sample> {
+    let line = match line {
+        Some(line) => line,
+        None => line.insert(Line::open(shared, node).await?),
+    };
+    let asked = shared.now();
+    let reply = line.ask(&[b"INFO", b"replication"]).await?;
+    let text = String::from_utf8_lossy(Value::parse(&reply).bytes()).into_owned();
+    let (zone, kind) = (line.zone.clone(), line.kind.clone());
+    let mut sample = Sample {
+        asked,
+        replication: Replication::read(&text),
+        zone,
+        kind,
+        related: Vec::new(),
+        map: None,
+        table: None,
+    };
+    if !line.kind.is_cluster {
+        for (host, port) in related(&text) {
+            let ip = line.resolve(host, node).await;
+            sample
+                .related
+                .extend(ip.map(|ip| Address { socket: SocketAddr::new(ip, port), host: host.into() }));
+        }
+    }
+    if orders.wants_table.swap(false, Relaxed) {
+        sample.table = Some(line.ask(&[b"COMMAND"]).await?);
+    }
+    if orders.wants_map.swap(false, Relaxed) && line.kind.is_cluster {
+        sample.map = line.map(node).await?;
+    }
+    Ok(sample)
+}
+
+/// The master and the replicas that the text of `INFO replication` names.
+fn related(text: &str) -> Vec<(&str, u16)> {
+    let master = field(text, "master_host").zip(field(text, "master_port"));
+    let replicas = text.lines().filter(|line| line.starts_with("slave")).filter_map(|line| {
+        let value = |name: &str| line.split_once(':')?.1.split(',').find_map(|pair| pair.strip_prefix(name));
+        value("ip=").zip(value("port="))
+    });
+    master
+        .into_iter()
+        .chain(replicas)
+        .filter_map(|(host, port)| Some((host, port.parse().ok().filter(|port| *port != 0)?)))
+        .collect()
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The watcher's connection to a node.
+struct Line {
+    stream: Box<dyn Stream>,
+    kind: Kind,
+    zone: Option<String>,
+    names: HashMap<String, (Instant, Option<IpAddr>)>,
+}
+
+impl Line {
+    async fn open(shared: &Shared, node: &Node) -> io::Result<Self> {
+        let tls = lock(&shared.tls).toward(&node.host)?;
+        let tcp = TcpStream::connect(node.address).await?;
+        tcp.set_nodelay(true)?;
+        let stream: Box<dyn Stream> = match tls {
+            Some((config, name)) => Box::new(TlsConnector::from(config).connect(name, tcp).await?),
+            None => Box::new(tcp),
+        };
+        let mut line = Self { stream, kind: Kind::default(), zone: None, names: HashMap::default() };
+        let login = &shared.config.login;
+        let password = login.password().map_err(io::Error::other)?;
+        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"2"];
+        if let Some(password) = &password {
+            hello.extend([
+                b"AUTH",
+                login.user.as_deref().unwrap_or("default").as_bytes(),
+                password.as_bytes(),
+            ]);
+        }
+        let reply = line.ask(&hello).await?;
+        let hello = Value::parse(&reply);
+        if hello.get("mode").text() == "sentinel" {
+            return Err(io::Error::other("it is a Sentinel; name the master and its replicas instead"));
+        }
+        let server = line.ask(&[b"INFO", b"server"]).await?;
+        line.kind = Kind {
+            is_cluster: hello.get("mode").text() == "cluster",
+            is_kv: field(Value::parse(&server).text(), "kv_version").is_some(),
+            server: hello.get("server").text().into(),
+            version: hello.get("version").text().into(),
+        };
+        line.zone = Some(hello.get("availability_zone").text().to_owned()).filter(|zone| !zone.is_empty());
+        Ok(line)
+    }
+
+    /// The reply to a request, unless it is an error.
+    async fn ask(&mut self, words: &[&[u8]]) -> io::Result<Vec<u8>> {
+        let reply = self.exchange(words).await?;
+        let Some(error) = wire::error_text(&reply) else { return Ok(reply) };
+        let command = wire::shown(words.first().copied().unwrap_or_default());
+        Err(io::Error::other(match error.split(|byte| *byte == b' ').next() {
+            Some(b"NOAUTH") => "it needs a password; give the proxy a login (--password)".into(),
+            Some(b"WRONGPASS") => "it refuses the proxy's login".into(),
+            _ if command == "HELLO" && error.starts_with(b"ERR unknown") => "it is older than Redis 6".into(),
+            _ => format!("it refuses {command}: {}", wire::shown(error)),
+        }))
+    }
+
+    async fn exchange(&mut self, words: &[&[u8]]) -> io::Result<Vec<u8>> {
+        self.stream.write_all(&wire::request(words)).await?;
+        self.stream.flush().await?;
+        let (mut reply, mut scanner) = (Vec::with_capacity(2048), Scanner::default());
+        while scanner.scan(&reply).map_err(io::Error::other)?.is_none() {
+            if self.stream.read_buf(&mut reply).await? == 0 {
+                return Err(io::Error::other("it has closed the connection"));
+            }
+            if reply.len() > MOST_BYTES {
+                return Err(io::Error::other("its reply is too large"));
+            }
+        }
+        Ok(reply)
+    }
+
+    /// The map of the cluster; `None` while the node loads its data.
+    async fn map(&mut self, node: &Node) -> io::Result<Option<Layout>> {
+        let reply = self.exchange(&[b"CLUSTER", b"SLOTS"]).await?;
+        let slots = match Value::parse(&reply) {
+            Value::Error(error) if error.starts_with(b"LOADING") => return Ok(None),
+            Value::Error(error) => {
+                return Err(io::Error::other(format!("it refuses CLUSTER SLOTS: {}", wire::shown(error))));
+            }
+            slots => slots,
+        };
+        let names = Layout::names(&slots);
+        self.names.retain(|name, _| names.binary_search(&name.as_str()).is_ok());
+        for name in names {
+            self.resolve(name, node).await;
+        }
+        let from = Address { socket: node.address, host: node.host.clone() };
+        Ok(Some(Layout::of_slots(&slots, &from, |name| self.names.get(name)?.1)))
+    }
+
+    /// The address of a name, of the same family as that of `node` if there is one.
+    async fn resolve(&mut self, host: &str, node: &Node) -> Option<IpAddr> {
+        if let Ok(ip) = host.parse() {
+            return Some(ip);
+        }
+        let known = self.names.get(host).copied();
+        if let Some((_, ip)) = known.filter(|(resolved, _)| resolved.elapsed() < NAME_LASTS) {
+            return ip;
+        }
+        let found = timeout(SILENT / 2, tokio::net::lookup_host((host, 0))).await.ok().and_then(Result::ok);
+        let best = found.and_then(|all| {
+            all.min_by_key(|address| (address.is_ipv4() != node.address.is_ipv4(), address.ip()))
+        });
+        let ip = best.map(|address| address.ip()).or(known.and_then(|(_, ip)| ip));
+        self.names.insert(host.into(), (Instant::now(), ip));
+        ip
+    }
+}

@@ -1,0 +1,409 @@
+//! `CLIENT` and `PROXY`: the commands on the proxy's own clients and counts.
+//!
+//! The proxy knows no rights. Before it shows or closes other clients, it sends a node a harmless command that needs the same right.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use kv_data::command::Args;
+
+use super::Worker;
+use super::client::{Client, ClientRef, Phase, Replies};
+use super::job::{Finish, Route};
+use super::listening::Kind;
+use super::login::{self, BAD_NAME, Identity, Login};
+use super::serve::{Later, Serve};
+use crate::health;
+use crate::pipeline::Access;
+use crate::shared::lock;
+use crate::stats::Stats;
+use crate::table::Command;
+use crate::wire;
+
+/// An id that no client of a node has.
+const NOBODY: &[u8] = b"9000000000000000000";
+
+const HELP: [&str; 9] = [
+    "PROXY <subcommand> [<arg> ...]. Subcommands are:",
+    "INFO",
+    "    Return the state of the proxy, its counts, and the weight of each replica.",
+    "SLOWLOG [<count> | RESET]",
+    "    Return the latest slow requests (10): time, microseconds, command, first key and client id.",
+    "HOTKEYS [<count>]",
+    "    Return the most used keys (10), each with its estimated requests per second.",
+    "MAP <map> [<zones>]",
+    "    Take the map of a KvCluster. The operator sends this.",
+];
+
+/// The clients that `CLIENT LIST` or `CLIENT KILL` concern.
+#[derive(Clone, Debug, Default)]
+struct Filter {
+    ids: Vec<u64>,
+    /// Fields of `CLIENT LIST` with the values that they must have.
+    fields: Vec<String>,
+    is_subscriber: Option<bool>,
+    least_age: u64,
+    spared: Option<u64>,
+}
+
+impl Filter {
+    fn parse(args: Args<'_>, spared: Option<u64>) -> Result<Self, String> {
+        let (mut filter, mut at) = (Self { spared, ..Self::default() }, 2);
+        while at < args.len() {
+            let value = String::from_utf8_lossy(args.get(at + 1).ok_or("ERR syntax error")?);
+            let number = |at| args.integer(at).ok().and_then(|number| u64::try_from(number).ok());
+            match (
+                String::from_utf8_lossy(args.at(at)).to_ascii_lowercase().as_str(),
+                value.to_ascii_lowercase().as_str(),
+            ) {
+                ("id", _) => {
+                    filter.ids.push(
+                        number(at + 1)
+                            .filter(|id| *id > 0)
+                            .ok_or("ERR client-id should be greater than 0")?,
+                    );
+                    while let Some(id) = number(at + 2) {
+                        filter.ids.push(id);
+                        at += 1;
+                    }
+                }
+                (name @ ("addr" | "laddr" | "user" | "name" | "db"), _) => {
+                    filter.fields.push(format!("{name}={value}"))
+                }
+                ("type", kind @ ("normal" | "pubsub")) => filter.is_subscriber = Some(kind == "pubsub"),
+                ("type", "master" | "primary" | "replica" | "slave") => filter.ids.push(0),
+                ("type", _) => {
+                    return Err(format!("ERR Unknown client type '{}'", wire::shown(value.as_bytes())));
+                }
+                ("maxage", _) => filter.least_age = number(at + 1).ok_or("ERR syntax error")?,
+                ("skipme", "yes") => {}
+                ("skipme", "no") => filter.spared = None,
+                _ => return Err("ERR syntax error".into()),
+            }
+            at += 2;
+        }
+        Ok(filter)
+    }
+
+    /// The clients of a worker that fit, each with its line.
+    fn apply(&self, worker: &Worker) -> Vec<(ClientRef, String)> {
+        let fits = |client: &&Client| {
+            let is_subscriber = client.has(|extras| extras.listening.is_subscriber());
+            (self.ids.is_empty() || self.ids.contains(&client.me.id))
+                && self.spared != Some(client.me.id)
+                && client.phase < Phase::Leaving
+                && self.is_subscriber.is_none_or(|wanted| wanted == is_subscriber)
+                && worker.hub.now.saturating_sub(client.connected) / 1_000_000 >= self.least_age
+        };
+        let is_blocked = |client: &Client| {
+            client.busy.as_ref().and_then(|busy| busy.pipeline.front()).is_some_and(|job| job.traits.blocks)
+        };
+        let clients = worker.clients.iter().map(|(_, client)| client).filter(fits);
+        let lines = clients.map(|client| (client.me, describe(client, is_blocked(client), &worker.hub)));
+        lines
+            .filter(|(_, line)| self.fields.iter().all(|field| line.split([' ', '\n']).any(|it| it == field)))
+            .collect()
+    }
+}
+
+/// The line of a client in `CLIENT LIST`.
+fn describe(client: &Client, is_blocked: bool, hub: &super::hub::Hub) -> String {
+    let address =
+        |address: std::io::Result<std::net::SocketAddr>| address.map(|it| it.to_string()).unwrap_or_default();
+    let seconds = |since: u64| hub.now.saturating_sub(since) / 1_000_000;
+    let (extras, identity) = (client.extras.as_deref(), &client.profile.identity);
+    let count = |kind| extras.map_or(0, |extras| extras.listening.count(kind));
+    let queued =
+        extras.and_then(|extras| extras.transaction.as_ref()).map(|transaction| i64::from(transaction.len()));
+    let flags = [
+        (count(Kind::Monitor) > 0, 'O'),
+        (client.has(|extras| extras.listening.is_subscriber()), 'P'),
+        (queued.is_some(), 'x'),
+        (is_blocked, 'b'),
+        (client.has(|extras| extras.tracking.is_some()), 't'),
+        (identity.no_touch, 'T'),
+    ];
+    let flags: String = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
+    let (name, library, version) =
+        client.names.as_deref().map_or(("", "", ""), |it| (&it.name, &it.library, &it.version));
+    let omem = client.busy.as_ref().map_or(0, |busy| busy.output.len());
+    format!(
+        "id={} addr={} laddr={} fd={} name={name} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} qbuf=0 qbuf-free=0 argv-mem=0 \
+         multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={omem} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={library} lib-ver={version}\n",
+        client.me.id,
+        address(client.socket.tcp.peer_addr()),
+        address(client.socket.tcp.local_addr()),
+        std::os::fd::AsRawFd::as_raw_fd(&client.socket.tcp),
+        seconds(client.connected),
+        seconds(client.active),
+        if flags.is_empty() { "N" } else { &flags },
+        identity.db,
+        count(Kind::Channel),
+        count(Kind::Pattern),
+        count(Kind::ShardChannel),
+        queued.unwrap_or(-1),
+        client.charged + size_of::<Client>(),
+        client.last_command.and_then(|id| hub.view.table.get(id)).map_or("NULL", |command| &command.name),
+        identity.user().escape_ascii().to_string().replace(' ', "\\x20"),
+        Serve::redirection(client),
+        if identity.resp3 { 3 } else { 2 },
+    )
+}
+
+impl Worker {
+    /// The client with this id.
+    pub(super) fn find(&mut self, id: u64) -> Option<ClientRef> {
+        let is_it = |client: &&Client| client.me.id == id && client.phase < Phase::Leaving;
+        let remembered = self.hub.found.get(&id).and_then(|key| self.clients.get(*key)).filter(is_it);
+        let found = remembered.or_else(|| self.clients.iter().map(|(_, client)| client).find(is_it))?.me;
+        self.hub.found.insert(id, found.key);
+        Some(found)
+    }
+}
+
+impl Serve<'_> {
+    pub fn client_command(&mut self, command: &Command, args: Args<'_>) -> Result<(), Later> {
+        let is_switch = args.is(2, "on") || args.is(2, "off");
+        match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+            (b"id", 2) => {
+                let id = self.client.me.id;
+                self.answer(|reply| reply.integer(id.cast_signed()));
+            }
+            (b"getname", 2) => {
+                let name = self
+                    .client
+                    .names
+                    .as_ref()
+                    .map(|names| names.name.clone())
+                    .filter(|name| !name.is_empty());
+                self.answer(|reply| reply.bulk_or_nil(name.as_deref().map(str::as_bytes)));
+            }
+            (b"setname", 3) | (b"setinfo", 4) => self.set_name(args),
+            (b"info", 2) => {
+                let line = describe(self.client, false, self.hub);
+                self.answer(|reply| reply.verbatim(line));
+            }
+            (b"reply", 3) => self.set_replies(args),
+            (b"capa", 3..) => self.answer(|reply| reply.ok()),
+            (b"no-evict", 3) if is_switch => self.answer(|reply| reply.ok()),
+            (b"no-touch", 3) if is_switch => {
+                self.alone()?;
+                let identity =
+                    Identity { no_touch: args.is(2, "on"), ..self.client.profile.identity.clone() };
+                self.change(&wire::request(args.all()), identity);
+            }
+            (b"no-evict" | b"no-touch", 3) => self.refuse("ERR syntax error"),
+            (b"tracking", 3..) => {
+                self.alone()?;
+                self.set_tracking(args);
+            }
+            (b"caching", 3) => self.set_caching(args),
+            (b"trackinginfo", 2) => self.tracking_info(),
+            (b"getredir", 2) => {
+                let id = Self::redirection(self.client);
+                self.answer(|reply| reply.integer(id));
+            }
+            (b"list", _) | (b"kill", 3..) => self.permit(args, &[args.at(0), args.at(1), b"ID", NOBODY])?,
+            (b"unblock", 3 | 4) => self.permit(args, &[args.at(0), args.at(1), NOBODY])?,
+            (word, _) if command.name == "client" => {
+                self.refuse(format!("ERR unknown subcommand '{}'. Try CLIENT HELP.", wire::shown(word)));
+            }
+            _ => self.refuse(format!("ERR the proxy does not have '{}' in this form", command.name)),
+        }
+        Ok(())
+    }
+
+    fn set_name(&mut self, args: Args<'_>) {
+        let names = self.client.names.get_or_insert_default();
+        let (field, error) = match args.at(2).to_ascii_lowercase().as_slice() {
+            _ if args.len() == 3 => (&mut names.name, BAD_NAME),
+            b"lib-name" => {
+                (&mut names.library, "ERR lib-name cannot contain spaces, newlines or special characters.")
+            }
+            b"lib-ver" => {
+                (&mut names.version, "ERR lib-ver cannot contain spaces, newlines or special characters.")
+            }
+            _ => return self.refuse(format!("ERR Unrecognized option '{}'", wire::shown(args.at(2)))),
+        };
+        let Some(name) = login::name(args.at(args.len() - 1)) else { return self.refuse(error) };
+        *field = name;
+        self.answer(|reply| reply.ok());
+    }
+
+    fn set_replies(&mut self, args: Args<'_>) {
+        match args.at(2).to_ascii_lowercase().as_slice() {
+            b"on" => {
+                (self.client.replies, self.busy.is_muted) = (Replies::On, false);
+                self.answer(|reply| reply.ok());
+            }
+            b"off" => self.client.replies = Replies::Off,
+            b"skip" if self.client.replies == Replies::Off => {}
+            b"skip" => self.client.replies = Replies::SkipNext,
+            _ => self.refuse("ERR syntax error"),
+        }
+    }
+
+    pub fn proxy_command(&mut self, args: Args<'_>) -> Result<(), Later> {
+        match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+            (b"help", 2) => self.answer(|reply| {
+                reply.array(HELP.len());
+                HELP.iter().for_each(|line| reply.simple(line));
+            }),
+            (b"info", 2) => self.permit(args, &[b"INFO", b"cluster"])?,
+            (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, &[b"SLOWLOG", b"LEN"])?,
+            (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
+            (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own login may send a map"),
+            (word, _) => self.refuse(format!(
+                "ERR unknown subcommand or wrong number of arguments for '{}'. Try PROXY HELP.",
+                wire::shown(word)
+            )),
+        }
+        Ok(())
+    }
+
+    fn take_map(&mut self, args: Args<'_>) {
+        let zones = args.get(3).map(serde_json::from_slice).transpose();
+        match serde_json::from_slice(args.at(2)).and_then(|map| Ok((map, zones?.unwrap_or_default()))) {
+            Ok(pushed) => {
+                *lock(&self.hub.shared.pushed) = Some(pushed);
+                self.hub.shared.maps_pushed.fetch_add(1, Relaxed);
+                self.hub.alarm();
+                self.answer(|reply| reply.ok());
+            }
+            Err(error) => self.refuse(format!("ERR this is no map of a KvCluster: {error}")),
+        }
+    }
+
+    /// Runs a command of the proxy if a node runs `probe` for this client.
+    fn permit(&mut self, args: Args<'_>, probe: &[&[u8]]) -> Result<(), Later> {
+        self.alone()?;
+        if self.client.login == Login::Own && args.is(0, "proxy") {
+            self.run_permitted(args);
+        } else {
+            let words = args.all().iter().map(|word| word.to_vec()).collect();
+            self.submit_finishing(self.job(&wire::request(probe), Route::Any), Finish::Permit(words));
+        }
+        Ok(())
+    }
+
+    pub fn run_permitted(&mut self, args: Args<'_>) {
+        let subcommand = args.at(1).to_ascii_lowercase();
+        match subcommand.as_slice() {
+            b"list" => match Filter::parse(args, None) {
+                Ok(filter) => self.ask_workers(
+                    move |worker| filter.apply(worker).into_iter().map(|(_, line)| line).collect::<String>(),
+                    |serve, lines| serve.answer(|reply| reply.verbatim(lines.concat())),
+                ),
+                Err(error) => self.refuse(error),
+            },
+            b"kill" => self.kill(args),
+            b"unblock" => self.unblock(args),
+            b"slowlog" if args.is(2, "reset") => {
+                self.ask_workers(
+                    |worker| worker.hub.stats.slow.clear(),
+                    |serve, _| serve.answer(|reply| reply.ok()),
+                );
+            }
+            _ => match args.get(2).map(|_| args.integer(2)).transpose() {
+                Ok(count) => {
+                    let count = count.map_or(10, |count| usize::try_from(count).unwrap_or(usize::MAX));
+                    self.ask_workers(
+                        |worker| worker.stats(),
+                        move |serve, all| serve.report(&subcommand, Stats::total(all), count),
+                    );
+                }
+                Err(error) => self.refuse(error.to_string()),
+            },
+        }
+    }
+
+    fn kill(&mut self, args: Args<'_>) {
+        let is_old_form = args.len() == 3;
+        let filter = match is_old_form {
+            true => Filter::parse(Args::new(&[b"", b"", b"addr", args.at(2)]), None),
+            false => Filter::parse(args, Some(self.client.me.id)),
+        };
+        let (filter, me) = match filter {
+            Ok(filter) => (filter, self.client.me.id),
+            Err(error) => return self.refuse(error),
+        };
+        let kill = move |worker: &mut Worker| {
+            let found = filter.apply(worker);
+            // The client that asks still gets its reply.
+            let phase = |client: ClientRef| if client.id == me { Phase::Closing } else { Phase::Broken };
+            for (client, _) in &found {
+                worker.wake(*client, |serve| serve.client.reach(phase(*client)));
+            }
+            found.len()
+        };
+        self.ask_workers(kill, move |serve, counts| match counts.into_iter().sum() {
+            0 if is_old_form => serve.refuse("ERR No such client"),
+            _ if is_old_form => serve.answer(|reply| reply.ok()),
+            count => serve.answer(|reply| reply.count(count)),
+        });
+    }
+
+    /// Has the node of a blocked client end its wait.
+    fn unblock(&mut self, args: Args<'_>) {
+        let id = match args.integer(2) {
+            Ok(id) => id.cast_unsigned(),
+            Err(error) => return self.refuse(error.to_string()),
+        };
+        let reason = args.get(3).unwrap_or(b"TIMEOUT").to_vec();
+        let find = move |worker: &mut Worker| {
+            let key = worker.find(id)?.key;
+            let mut links = worker
+                .clients
+                .get(key)?
+                .extras
+                .as_ref()?
+                .links
+                .iter()
+                .filter_map(|key| worker.hub.links.get(key));
+            links.find(|link| link.is_blocked()).map(|link| (Arc::clone(&link.node), link.id_at_node))
+        };
+        self.ask_workers(find, move |serve, found| {
+            match found.into_iter().flatten().find(|(node, _)| node.answers.load(Relaxed)) {
+                Some((node, id)) => {
+                    let request = wire::request(&[b"CLIENT", b"UNBLOCK", id.to_string().as_bytes(), &reason]);
+                    serve.submit(serve.job(&request, Route::Node(node)), Access::default());
+                }
+                None => serve.answer(|reply| reply.integer(0)),
+            }
+        });
+    }
+
+    fn report(&mut self, subcommand: &[u8], stats: Stats, count: usize) {
+        let (view, now) = (Arc::clone(&self.hub.view), self.hub.now);
+        match subcommand {
+            b"slowlog" => self.answer(|reply| {
+                let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+                reply.array(stats.slow.len().min(count));
+                for slow in stats.slow.iter().take(count) {
+                    reply.array(5);
+                    reply.integer(
+                        unix.saturating_sub(now.saturating_sub(slow.ended) / 1_000_000).cast_signed(),
+                    );
+                    reply.integer(slow.took.cast_signed());
+                    reply.bulk(view.table.get(slow.command).map_or("", |command| &command.name).as_bytes());
+                    reply.bulk_or_nil(slow.key.as_deref());
+                    reply.integer(slow.client.cast_signed());
+                }
+            }),
+            b"hotkeys" => self.answer(|reply| {
+                let mut keys: Vec<_> = stats.keys.into_iter().collect();
+                keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+                reply.map(keys.len().min(count));
+                for (key, requests) in keys.into_iter().take(count) {
+                    reply.bulk(&key);
+                    reply.integer((requests / super::upkeep::KEYS_REMEMBERED_SECONDS).cast_signed());
+                }
+            }),
+            _ => {
+                let text = health::info(&self.hub.shared, &stats);
+                self.answer(|reply| reply.verbatim(text));
+            }
+        }
+    }
+}

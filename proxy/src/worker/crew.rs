@@ -1,0 +1,74 @@
+//! How other threads have workers do something.
+
+use std::io;
+use std::sync::{Arc, Mutex, mpsc};
+
+use mio::{Poll, Token, Waker};
+
+use super::Worker;
+use crate::shared::lock;
+use crate::stats::Stats;
+
+/// The token by which a worker learns of mail.
+pub(super) const WAKER: Token = Token(usize::MAX);
+
+/// Something that a worker does between two turns.
+pub(super) type Mail = Box<dyn FnOnce(&mut Worker) + Send>;
+
+/// All workers.
+#[derive(Clone, Debug)]
+pub struct Crew(Arc<[(mpsc::Sender<Mail>, Waker)]>);
+
+impl Crew {
+    pub(super) fn new(polls: &[Poll]) -> io::Result<(Self, Vec<mpsc::Receiver<Mail>>)> {
+        let (mut members, mut mailboxes) = (Vec::new(), Vec::new());
+        for poll in polls {
+            let (sender, mailbox) = mpsc::channel();
+            members.push((sender, Waker::new(poll.registry(), WAKER)?));
+            mailboxes.push(mailbox);
+        }
+        Ok((Self(members.into()), mailboxes))
+    }
+
+    pub fn size(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Has one worker do something.
+    pub fn tell(&self, index: usize, errand: impl FnOnce(&mut Worker) + Send + 'static) {
+        if let Some((sender, waker)) = self.0.get(index) {
+            // A worker ends only with the process.
+            let _ = sender.send(Box::new(errand));
+            let _ = waker.wake();
+        }
+    }
+
+    /// Has each worker do something.
+    pub fn tell_all(&self, errand: impl Fn(&mut Worker) + Clone + Send + 'static) {
+        (0..self.size()).for_each(|index| self.tell(index, errand.clone()));
+    }
+
+    /// Asks each worker. The last one to answer calls `then` with all answers.
+    pub fn ask_all<T: Send + 'static>(
+        &self,
+        question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
+        then: impl FnOnce(Vec<T>) + Send + 'static,
+    ) {
+        let (size, gathered) = (self.size(), Arc::new(Mutex::new((Vec::new(), Some(then)))));
+        self.tell_all(move |worker| {
+            let answer = question(worker);
+            let (answers, then) = &mut *lock(&gathered);
+            answers.push(answer);
+            if let Some(then) = then.take_if(|_| answers.len() == size) {
+                then(std::mem::take(answers));
+            }
+        });
+    }
+
+    /// The counts of all workers together.
+    pub async fn stats(&self) -> Stats {
+        let (sender, all) = tokio::sync::oneshot::channel();
+        self.ask_all(|worker| worker.stats(), |answers| drop(sender.send(answers)));
+        Stats::total(all.await.unwrap_or_default())
+    }
+}

@@ -1,0 +1,254 @@
+//! Sends the jobs of a client, each to the node that should run it now.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use kv_data::command::Args;
+
+use super::client::{Client, Phase};
+use super::hub::Hub;
+use super::job::{Job, Route, Traits};
+use super::link::{Expect, Lane};
+use super::links::Unready;
+use super::serve::Serve;
+use crate::freshness::Micros;
+use crate::pipeline::Next;
+use crate::plan::Handling;
+use crate::scripts::MOST_SCRIPTS;
+use crate::shared::{lock, micros};
+use crate::stats::Failure;
+use crate::view::{Node, Shard, View};
+use crate::wire;
+
+/// How long a job waits while a node refuses the client's login. A new node gets its users within this time.
+const LOGIN_PATIENCE: Micros = 1_000_000;
+
+/// What became of the next job.
+enum Step {
+    Sent { to_replica: bool },
+    Waits,
+    Ends(Vec<u8>),
+    Splits,
+}
+
+impl Serve<'_> {
+    /// Sends jobs until one has to wait.
+    #[inline]
+    pub fn dispatch(&mut self) {
+        if self.busy.pipeline.is_empty() {
+            return;
+        }
+        let view = Arc::clone(&self.hub.view);
+        while let Some(next) = self.busy.pipeline.next(view.map) {
+            match self.hub.send(self.client, &view, next) {
+                Step::Sent { to_replica } => self.busy.pipeline.sent(to_replica),
+                Step::Ends(reply) => self.busy.pipeline.end_next(reply),
+                Step::Splits => self.split_next(&view),
+                Step::Waits => return self.hub.park(self.client),
+            }
+        }
+    }
+
+    /// Takes the next job apart, after its node has refused keys of several slots.
+    #[cold]
+    fn split_next(&mut self, view: &View) {
+        let Some(Next { job, .. }) = self.busy.pipeline.next(view.map) else { return };
+        let traits = Traits { can_split: false, ..job.traits };
+        let owned: Vec<Vec<u8>> = job.words().into_iter().map(<[u8]>::to_vec).collect();
+        let words: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
+        let parts = match view.table.get(job.command) {
+            Some(command @ crate::table::Command { handling: Handling::Split(how), .. }) => {
+                self.parts(*how, command, Args::new(&words), traits)
+            }
+            _ => Err(super::requests::CROSS_SLOT.into()),
+        };
+        match parts {
+            Ok(parts) => {
+                self.busy.request_bytes += parts.iter().map(|(job, _)| job.spilled()).sum::<usize>();
+                self.busy.request_bytes -=
+                    self.busy.pipeline.replace_next(parts).map_or(0, |job| job.spilled());
+            }
+            Err(error) => self.busy.pipeline.end_next(wire::error(error)),
+        }
+    }
+}
+
+impl Hub {
+    #[inline]
+    fn send(&mut self, client: &mut Client, view: &View, mut next: Next<'_, Job>) -> Step {
+        if next.job.more.is_some()
+            && let Some(step) = self.hold_back(client, view, next.job)
+        {
+            return step;
+        }
+        let is_own = next.job.traits.on_own_link || client.has(|extras| extras.tracking.is_some());
+        let mut lane = if is_own { Lane::Own } else { Lane::Master };
+        let node = match &next.job.route {
+            Route::Slot(slot) => {
+                let Some((index, shard)) = view.shard(*slot) else {
+                    let cause = format!("no master serves slot {slot}");
+                    return self.unready(client, next.job, Unready::Failed(cause));
+                };
+                if next.access.writes {
+                    client.note_write(index, view.map);
+                } else if next.may_use_replica
+                    && next.job.traits.for_replicas
+                    && !is_own
+                    && let Some(link) = self.replica_link(client, shard, &next)
+                {
+                    self.write(link, client, &mut next);
+                    return Step::Sent { to_replica: true };
+                }
+                &shard.master
+            }
+            Route::Node(node) if !node.answers.load(Relaxed) => return Step::Ends(Vec::new()),
+            Route::Node(node) => node,
+            route @ (Route::Any | Route::Login) => {
+                let Some(node) = view.any_master() else {
+                    let cause = self.shared.not_ready().unwrap_or_else(|| "no master is known".into());
+                    return self.unready(client, next.job, Unready::Failed(cause));
+                };
+                lane = if matches!(route, Route::Login) { Lane::Login } else { lane };
+                node
+            }
+        };
+        let more = next.job.more.as_deref();
+        let node: &Arc<Node> = more.and_then(|more| more.redirect.as_ref()).map_or(node, |(node, _)| node);
+        let profile = more.and_then(|more| more.profile.as_deref());
+        let lane = if profile.is_some() { Lane::Master } else { lane };
+        match self.link(client, profile, node, lane) {
+            Ok(link) => {
+                let serial = self.links.all.get(link).map_or(0, |link| link.serial);
+                if more.and_then(|more| more.watched_on).is_some_and(|watching| watching != serial) {
+                    return Step::Ends(aborted(client));
+                }
+                if lane == Lane::Own {
+                    client.extras().last_link = serial;
+                }
+                self.write(link, client, &mut next);
+                Step::Sent { to_replica: false }
+            }
+            Err(why) => self.unready(client, next.job, why),
+        }
+    }
+
+    /// What becomes of a job that has come back, if it is not sent again now.
+    #[cold]
+    fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job) -> Option<Step> {
+        let is_over = self.now.saturating_sub(job.since) >= self.max_wait;
+        let more = job.more.as_deref_mut().filter(|more| more.returns > 0)?;
+        if more.watched_on.is_some() {
+            return Some(Step::Ends(aborted(client)));
+        }
+        if more.must_split {
+            return Some(Step::Splits);
+        }
+        if is_over || (job.traits.blocks && self.ending.is_some()) {
+            job.failure = Failure::Unavailable;
+            return Some(Step::Ends(self.gave_up(&more.cause)));
+        }
+        let (until, map) = more.paused;
+        if view.map != map {
+            more.redirect = None;
+        }
+        more.resent = self.now;
+        (self.now < until && view.map == map).then_some(Step::Waits)
+    }
+
+    /// The link to a replica that may answer a read. While it is not ready, the master answers.
+    fn replica_link(&mut self, client: &mut Client, shard: &Shard, next: &Next<'_, Job>) -> Option<usize> {
+        if next.job.more.as_ref().is_some_and(|more| more.returns > 0) {
+            return None;
+        }
+        let reads = self.shared.config.reads;
+        let mut needed = self.now.saturating_sub(micros(reads.max_staleness));
+        if reads.own_writes {
+            needed = needed.max(client.ran_script).max(self.shared.written.last(&next.access.keys));
+        }
+        let replica = shard.reader(reads.from, needed, |below| self.random.u32(..below))?;
+        self.link(client, None, replica, Lane::Replica).ok()
+    }
+
+    /// Adds a job to a link.
+    #[inline]
+    fn write(&mut self, index: usize, client: &Client, next: &mut Next<'_, Job>) {
+        let Some(link) = self.links.writable(index) else { return };
+        let (job, now) = (&mut *next.job, self.now);
+        if let Some(more) = &mut job.more {
+            for sha in &more.scripts {
+                if !link.scripts.contains(sha)
+                    && let Some(text) = lock(&self.shared.scripts).text(sha)
+                {
+                    if link.scripts.len() >= MOST_SCRIPTS {
+                        link.scripts.clear();
+                    }
+                    link.scripts.insert(*sha);
+                    link.send(&wire::request(&[b"SCRIPT", b"LOAD", &text]), Expect::Ignored, now);
+                }
+            }
+            if let Some(preface) = &more.preface {
+                link.send(preface, Expect::Ignored, now);
+            }
+            if let Some((_, true)) = more.redirect {
+                link.send(&wire::request(&[b"ASKING"]), Expect::Ignored, now);
+            }
+            if let Some(commands) = more.queued {
+                link.send(&[], Expect::Queuing { multi: true, commands }, now);
+            }
+        }
+        link.send(
+            &job.request,
+            Expect::Job { client: client.me, ticket: next.ticket, blocks: job.traits.blocks },
+            now,
+        );
+        link.counts.0 += 1;
+        link.counts.1 += u64::from(!next.access.writes && !next.access.keys.is_empty());
+    }
+
+    /// What becomes of a job that has no link.
+    #[cold]
+    fn unready(&mut self, client: &mut Client, job: &mut Job, why: Unready) -> Step {
+        let waited = self.now.saturating_sub(job.since);
+        match why {
+            Unready::Denied(error) if !error.starts_with(b"-WRONGPASS") && !error.starts_with(b"-NOAUTH") => {
+                Step::Ends(error)
+            }
+            Unready::Denied(_) if waited >= LOGIN_PATIENCE.min(self.max_wait) => {
+                // A library logs in again when its connection ends, with the password that it has by then.
+                client.reach(Phase::Closing);
+                Step::Ends(wire::error(
+                    "NOAUTH the nodes do not accept the login of this connection any more",
+                ))
+            }
+            Unready::Failed(cause) if waited >= self.max_wait => {
+                job.failure = Failure::Unavailable;
+                Step::Ends(self.gave_up(&cause))
+            }
+            Unready::Soon if waited >= self.max_wait => {
+                job.failure = Failure::Unavailable;
+                Step::Ends(self.gave_up("the node does not answer"))
+            }
+            Unready::Failed(_) => {
+                if let Some(more) = &mut job.more {
+                    more.redirect = None;
+                }
+                self.alarm();
+                Step::Waits
+            }
+            Unready::Soon | Unready::Denied(_) => Step::Waits,
+        }
+    }
+
+    /// The error for a request that no node has run in time.
+    pub fn gave_up(&self, cause: &str) -> Vec<u8> {
+        let limit = self.shared.config.max_wait;
+        wire::error(format!(
+            "CLUSTERDOWN this request has not run, since no node took it within {limit:?}: {cause}"
+        ))
+    }
+}
+
+/// The reply to `EXEC` after a watched key has changed. The proxy gives it also when it cannot know.
+fn aborted(client: &Client) -> Vec<u8> {
+    wire::reply(client.protocol(), |reply| reply.nil_array())
+}

@@ -1,0 +1,128 @@
+//! Gives the client the replies of its jobs, in order.
+
+use kv_data::command::Args;
+
+use super::client::Phase;
+use super::job::{Finish, Job, Route, Then};
+use super::serve::Serve;
+use crate::pipeline::Outcome;
+use crate::stats::{Failure, Slow};
+use crate::wire;
+
+impl Serve<'_> {
+    /// Completes the jobs at the front of the pipeline that have ended. Returns whether there were any.
+    #[inline]
+    pub fn deliver(&mut self) -> bool {
+        let mut has_delivered = false;
+        while self.client.phase != Phase::Broken
+            && let Some((mut job, outcome)) = self.busy.pipeline.pop()
+        {
+            let reply = match outcome {
+                Outcome::Reply(reply) => reply,
+                failure => self.failed(&mut job, &failure),
+            };
+            self.complete(job, &reply);
+            has_delivered = true;
+        }
+        has_delivered
+    }
+
+    #[cold]
+    fn failed(&mut self, job: &mut Job, outcome: &Outcome) -> Vec<u8> {
+        let cause = std::mem::take(&mut job.more().cause);
+        if *outcome == Outcome::Overtaken {
+            job.failure = Failure::Unavailable;
+            return wire::error(format!(
+                "TRYAGAIN this request has not run, and a later write to its key has: {cause}"
+            ));
+        }
+        // The workers of job queues end at an error reply, and go on after a lost connection. That is what a single server would show.
+        if job.traits.blocks || job.is_transaction() {
+            self.hub.stats.count_error(Failure::Uncertain);
+            self.client.reach(Phase::Broken);
+            return Vec::new();
+        }
+        wire::error(format!(
+            "UNCERTAIN the reply to this write was lost, so it may or may not have run: {cause}"
+        ))
+    }
+
+    /// Uses the reply of the first job.
+    #[inline]
+    pub fn complete(&mut self, mut job: Job, reply: &[u8]) {
+        self.busy.request_bytes -= job.spilled();
+        match std::mem::replace(&mut job.then, Then::Reply) {
+            Then::Reply => self.emit(&job, reply),
+            Then::Push => self.busy.output.extend_from_slice(reply),
+            Then::Gather => self.gather(reply),
+            Then::Finish(finish) => self.finish(&job, *finish, reply),
+        }
+    }
+
+    /// Keeps the reply of a part. A node that was left out has none.
+    fn gather(&mut self, reply: &[u8]) {
+        if !reply.is_empty() {
+            self.busy.gathered.0.push(reply.to_vec());
+            self.busy.gathered.1 += reply.len();
+        }
+    }
+
+    fn finish(&mut self, job: &Job, finish: Finish, reply: &[u8]) {
+        match finish {
+            Finish::Merge { merge, writes } => {
+                self.gather(reply);
+                let (parts, _) = std::mem::take(&mut self.busy.gathered);
+                self.emit(job, &merge.apply(&parts, writes, self.client.protocol()));
+            }
+            Finish::Implicit => self.learn_openness(reply),
+            Finish::Multi => self.begin_transaction(reply),
+            _ if wire::error_text(reply).is_some() => self.emit(job, reply),
+            Finish::Become { profile, greeting } => self.assume(profile, greeting),
+            Finish::Watch(slot) => {
+                self.note_watch(slot);
+                self.emit(job, reply);
+            }
+            Finish::Permit(words) => {
+                self.run_permitted(Args::new(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()))
+            }
+        }
+    }
+
+    /// Writes the reply to a request, and counts it.
+    #[inline]
+    fn emit(&mut self, job: &Job, reply: &[u8]) {
+        if !job.traits.is_muted {
+            self.busy.output.extend_from_slice(reply);
+        }
+        if reply.first() == Some(&b'-') {
+            let failure = if reply.starts_with(b"-UNCERTAIN ") { Failure::Uncertain } else { job.failure };
+            self.hub.stats.count_error(failure);
+        }
+        if !job.traits.blocks {
+            let took = self.hub.now.saturating_sub(job.since);
+            self.hub.stats.count_latency(took);
+            if took >= self.hub.slow_log_over {
+                self.note_slow(job, took);
+            }
+        }
+    }
+
+    #[cold]
+    fn note_slow(&mut self, job: &Job, took: u64) {
+        // Under overload every request is slow, and the log must not add to that.
+        if self.hub.stats.slow.front().is_some_and(|last| last.ended == self.hub.now && last.took >= took) {
+            return;
+        }
+        let words = if matches!(job.route, Route::Slot(_)) { job.words() } else { Vec::new() };
+        let args = Args::new(&words);
+        let place = self.hub.view.table.find(args).and_then(|command| command.keys(args).first().copied());
+        let key = place.map(|place| args.at(place).to_vec());
+        self.hub.stats.note_slow(Slow {
+            ended: self.hub.now,
+            took,
+            command: job.command,
+            key,
+            client: self.client.me.id,
+        });
+    }
+}

@@ -1,0 +1,237 @@
+//! The links of a worker: finding one, opening one, and remembering for a moment that one has failed.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use mio::{Interest, Registry, Token};
+use slab::Slab;
+
+use super::client::Client;
+use super::hub::Hub;
+use super::link::{Expect, Lane, Link, LinkKey};
+use super::login::Profile;
+use crate::freshness::Micros;
+use crate::net::Socket;
+use crate::shared::lock;
+use crate::view::Node;
+use crate::wire;
+
+/// How long no new link is opened after one has failed, and after a node has refused the setup of one.
+const AFTER_FAILURE: Micros = 20_000;
+const AFTER_DENIAL: Micros = 200_000;
+
+/// The socket that an event is for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Source {
+    Client(usize),
+    Link(usize),
+}
+
+impl Source {
+    pub fn of(Token(token): Token) -> Self {
+        if token % 2 == 0 { Self::Client(token / 2) } else { Self::Link(token / 2) }
+    }
+
+    pub fn token(self) -> Token {
+        match self {
+            Self::Client(key) => Token(key * 2),
+            Self::Link(index) => Token(index * 2 + 1),
+        }
+    }
+}
+
+/// Why a link takes no request at the moment.
+#[derive(Clone, Debug)]
+pub(super) enum Unready {
+    /// The link is being set up, or has too much to do.
+    Soon,
+    /// The node cannot be reached, for this reason.
+    Failed(String),
+    /// The node has refused the setup with this error.
+    Denied(Vec<u8>),
+}
+
+pub(super) struct Links {
+    pub registry: Registry,
+    pub all: Slab<Link>,
+    /// The links that have something to write.
+    pub dirty: Vec<usize>,
+    /// The links that have more to read than one turn takes.
+    pub unread: Vec<usize>,
+    by_key: HashMap<LinkKey, usize>,
+    /// Why the last link of a key has failed, and until when that holds.
+    failures: HashMap<LinkKey, (Unready, Micros)>,
+    last_serial: u64,
+}
+
+impl Links {
+    pub fn new(registry: Registry) -> Self {
+        let (by_key, failures) = Default::default();
+        Self {
+            registry,
+            all: Slab::new(),
+            dirty: Vec::new(),
+            unread: Vec::new(),
+            by_key,
+            failures,
+            last_serial: 0,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Takes note of an event of a link's socket.
+    pub fn note(&mut self, index: usize, event: &mio::event::Event) {
+        let Some(link) = self.all.get_mut(index) else { return };
+        link.socket.note(event);
+        if link.has_unsent() {
+            self.writable(index);
+        }
+    }
+
+    pub fn find(&self, key: &LinkKey) -> Option<usize> {
+        self.by_key.get(key).copied()
+    }
+
+    pub fn get(&self, key: &LinkKey) -> Option<&Link> {
+        self.all.get(self.find(key)?)
+    }
+
+    /// A link to add requests to. They are written at the end of the turn.
+    #[inline]
+    pub fn writable(&mut self, index: usize) -> Option<&mut Link> {
+        let link = self.all.get_mut(index)?;
+        if !std::mem::replace(&mut link.is_dirty, true) {
+            self.dirty.push(index);
+        }
+        Some(link)
+    }
+
+    /// Takes a link out. Its socket closes when the caller drops it.
+    pub fn close(&mut self, key: &LinkKey) -> Option<Link> {
+        self.failures.remove(key);
+        self.all.try_remove(self.by_key.remove(key)?)
+    }
+
+    /// Keeps further links of this key from being opened for a moment.
+    pub fn remember(&mut self, key: LinkKey, why: Unready, now: Micros) {
+        let pause = if matches!(why, Unready::Denied(_)) { AFTER_DENIAL } else { AFTER_FAILURE };
+        self.failures.insert(key, (why, now + pause));
+    }
+
+    /// Records that a link of this key was set up.
+    pub fn succeeded(&mut self, key: &LinkKey) {
+        self.failures.remove(key);
+    }
+
+    pub fn forget_failures(&mut self, now: Micros) {
+        self.failures.retain(|_, (_, until)| *until > now);
+    }
+}
+
+impl Hub {
+    /// The index of the link that takes a client's request for a node. A missing link is opened.
+    #[inline]
+    pub fn link(
+        &mut self,
+        client: &mut Client,
+        profile: Option<&Profile>,
+        node: &Arc<Node>,
+        lane: Lane,
+    ) -> Result<usize, Unready> {
+        let owner = match lane {
+            Lane::Master | Lane::Replica => profile.unwrap_or(&client.profile).id,
+            Lane::Login => 0,
+            Lane::Own | Lane::Listener => client.me.id,
+        };
+        let key = LinkKey { owner, node: node.id, lane };
+        let Some(index) = self.links.find(&key) else { return Err(self.open(client, profile, node, key)) };
+        let is_usable = self.links.all.get(index).is_some_and(|link| link.is_ready && link.has_room());
+        if is_usable {
+            Ok(index)
+        } else {
+            Err(self.links.failures.get(&key).map_or(Unready::Soon, |last| last.0.clone()))
+        }
+    }
+
+    #[cold]
+    fn open(
+        &mut self,
+        client: &mut Client,
+        profile: Option<&Profile>,
+        node: &Arc<Node>,
+        key: LinkKey,
+    ) -> Unready {
+        let last = self.links.failures.get(&key).cloned();
+        if let Some((why, _)) = last.clone().filter(|(_, until)| *until > self.now) {
+            return why;
+        }
+        let tracking = match key.lane {
+            Lane::Own => self.tracking_setup(client, node),
+            _ => Ok(None),
+        };
+        let tracking = match tracking {
+            Ok(request) => request.map(|request| (request, false)),
+            Err(why) => return why,
+        };
+        let index = self.links.all.vacant_key();
+        let socket = Socket::connect(node, &lock(&self.shared.tls)).and_then(|mut socket| {
+            let interest = Interest::READABLE | Interest::WRITABLE;
+            self.links.registry.register(&mut socket.tcp, Source::Link(index).token(), interest)?;
+            Ok(socket)
+        });
+        let socket = match socket {
+            Ok(socket) => socket,
+            Err(error) => {
+                let why = Unready::Failed(format!("cannot connect to {}: {error}", node.address));
+                self.links.remember(key, why.clone(), self.now);
+                self.alarm();
+                return why;
+            }
+        };
+        let owner = matches!(key.lane, Lane::Own | Lane::Listener).then_some(client.me);
+        if owner.is_some() && !client.extras().links.contains(&key) {
+            client.extras().links.push(key);
+        }
+        self.links.last_serial += 1;
+        let mut link = Link::new(key, self.links.last_serial, Arc::clone(node), owner, socket);
+        for (request, is_optional) in
+            self.setup(profile.unwrap_or(&client.profile), key.lane).into_iter().chain(tracking)
+        {
+            link.send(&request, Expect::Setup { is_optional }, self.now);
+        }
+        self.links.by_key.insert(key, self.links.all.insert(link));
+        self.links.writable(index);
+        last.map_or(Unready::Soon, |(why, _)| why)
+    }
+
+    /// The first requests of a link, and for each whether it may fail.
+    fn setup(&self, profile: &Profile, lane: Lane) -> Vec<(Vec<u8>, bool)> {
+        if lane == Lane::Login {
+            return vec![(wire::request(&[b"HELLO", b"2"]), true)];
+        }
+        let (identity, kind) = (&profile.identity, &self.view.kind);
+        let mut hello: Vec<&[u8]> =
+            vec![b"HELLO", if identity.resp3 || lane == Lane::Listener { b"3" } else { b"2" }];
+        if let Some((user, password)) = &identity.login {
+            hello.extend([b"AUTH", user.as_slice(), password]);
+        }
+        let db = identity.db.to_string();
+        let steps: [(bool, &[&[u8]], bool); 5] = [
+            (true, &hello, false),
+            (identity.db != 0 && lane != Lane::Listener, &[b"SELECT", db.as_bytes()], false),
+            (lane == Lane::Replica && kind.is_cluster, &[b"READONLY"], false),
+            // Without it, the master of a single shard closes the link when it hands over.
+            (
+                lane != Lane::Replica && kind.is_cluster && kind.is_kv,
+                &[b"CLIENT", b"CAPA", b"redirect"],
+                true,
+            ),
+            (identity.no_touch, &[b"CLIENT", b"NO-TOUCH", b"ON"], false),
+        ];
+        let needed = steps.into_iter().filter(|(is_needed, ..)| *is_needed);
+        needed.map(|(_, words, is_optional)| (wire::request(words), is_optional)).collect()
+    }
+}

@@ -1,0 +1,436 @@
+//! Subscriptions and `MONITOR`. The proxy keeps what a client listens to, and asks again wherever a node or a link has changed.
+//!
+//! Each node of a cluster gets all published messages, so one node, the client's *home*, provides these. Each master tells only of its
+//! own keys, so keyspace notifications come from all masters.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use foldhash::{HashMap, HashSet};
+use kv_core::slot::key_slot;
+use kv_data::command::Args;
+use kv_data::resp::Protocol;
+
+use super::client::Phase;
+use super::link::{Expect, Lane, LinkKey};
+use super::links::Unready;
+use super::serve::{Later, Serve};
+use super::waiting::Wait;
+use crate::freshness::Micros;
+use crate::plan::{Handling, Local};
+use crate::refusal::Refusal;
+use crate::table::Command;
+use crate::view::{Node, View};
+use crate::wire::{self, Value};
+
+/// About the bytes that a subscription takes beside its name.
+const OVERHEAD: usize = 64;
+
+/// What a client listens to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Kind {
+    Channel,
+    Pattern,
+    ShardChannel,
+    Monitor,
+}
+
+impl Kind {
+    const ALL: [Self; 4] = [Self::Channel, Self::Pattern, Self::ShardChannel, Self::Monitor];
+
+    /// The commands that begin and end a subscription.
+    fn commands(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Channel => ("subscribe", "unsubscribe"),
+            Self::Pattern => ("psubscribe", "punsubscribe"),
+            Self::ShardChannel => ("ssubscribe", "sunsubscribe"),
+            Self::Monitor => ("monitor", ""),
+        }
+    }
+
+    fn of(args: Args<'_>) -> Self {
+        let is_named = |kind: &Self| args.is(0, kind.commands().0) || args.is(0, kind.commands().1);
+        Self::ALL.into_iter().find(is_named).unwrap_or(Self::Channel)
+    }
+}
+
+/// Names of each kind.
+#[derive(Debug, Default)]
+struct Names(HashMap<Kind, HashSet<Vec<u8>>>);
+
+impl Names {
+    fn has(&self, kind: Kind, name: &[u8]) -> bool {
+        self.0.get(&kind).is_some_and(|names| names.contains(name))
+    }
+
+    fn add(&mut self, kind: Kind, name: &[u8]) -> bool {
+        self.0.entry(kind).or_default().insert(name.to_vec())
+    }
+
+    fn remove(&mut self, kind: Kind, name: &[u8]) -> bool {
+        self.0.get_mut(&kind).is_some_and(|names| names.remove(name))
+    }
+
+    fn count(&self, kind: Kind) -> usize {
+        self.0.get(&kind).map_or(0, HashSet::len)
+    }
+
+    fn list(&self, kind: Kind) -> Vec<Vec<u8>> {
+        self.0.get(&kind).into_iter().flatten().cloned().collect()
+    }
+}
+
+/// The subscriptions of a client.
+#[derive(Debug, Default)]
+pub(super) struct Listening {
+    /// What the proxy has confirmed to the client.
+    confirmed: Names,
+    bytes: usize,
+    /// What each node, by its id, was asked for on the client's link.
+    asked: HashMap<u64, Names>,
+    home: Option<Arc<Node>>,
+    /// The error with which a node has refused a subscription.
+    error: Option<Vec<u8>>,
+}
+
+impl Listening {
+    pub fn count(&self, kind: Kind) -> usize {
+        self.confirmed.count(kind)
+    }
+
+    pub fn is_subscriber(&self) -> bool {
+        [Kind::Channel, Kind::Pattern, Kind::ShardChannel].into_iter().any(|kind| self.count(kind) > 0)
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.bytes > 0
+    }
+
+    pub fn memory(&self) -> usize {
+        self.bytes * (1 + self.asked.len())
+    }
+
+    /// Forgets what a node was asked for, since its link has ended.
+    pub fn forget(&mut self, node: u64) {
+        self.asked.remove(&node);
+        self.home.take_if(|home| home.id == node);
+    }
+
+    /// The nodes that must have a subscription.
+    fn nodes(&self, view: &View, kind: Kind, name: &[u8]) -> Vec<Arc<Node>> {
+        let literal =
+            name.split(|byte| kind == Kind::Pattern && b"*?[\\".contains(byte)).next().unwrap_or_default();
+        let may_notify = is_notification(literal)
+            || (literal.len() < name.len() && NOTIFICATIONS.iter().any(|start| start.starts_with(literal)));
+        match kind {
+            Kind::ShardChannel => {
+                view.shard(key_slot(name)).map(|(_, shard)| Arc::clone(&shard.master)).into_iter().collect()
+            }
+            Kind::Monitor => view.masters().cloned().collect(),
+            Kind::Channel | Kind::Pattern => {
+                let is_other = |node: &&Arc<Node>| {
+                    may_notify && self.home.as_ref().is_none_or(|home| home.id != node.id)
+                };
+                self.home.iter().chain(view.masters().filter(is_other)).cloned().collect()
+            }
+        }
+    }
+
+    /// The count in a confirmation.
+    fn shown_count(&self, kind: Kind) -> usize {
+        if kind == Kind::ShardChannel {
+            self.count(kind)
+        } else {
+            self.count(Kind::Channel) + self.count(Kind::Pattern)
+        }
+    }
+}
+
+const NOTIFICATIONS: [&[u8]; 2] = [b"__keyspace@", b"__keyevent@"];
+
+fn is_notification(channel: &[u8]) -> bool {
+    NOTIFICATIONS.iter().any(|start| channel.starts_with(start))
+}
+
+impl Serve<'_> {
+    fn listening(&mut self) -> &mut Listening {
+        &mut self.client.extras().listening
+    }
+
+    /// Whether the client may send only the commands of a subscriber.
+    fn is_confined(&self) -> bool {
+        self.client.protocol() == Protocol::Resp2
+            && self.client.has(|extras| extras.listening.is_subscriber())
+    }
+
+    /// Refuses a command that a subscriber cannot send. Returns whether it has.
+    pub fn refuses_subscriber(&mut self, command: &Command) -> bool {
+        use Local::{Ping, Quit, Reset, Subscribe, Unsubscribe};
+        let refuses = self.is_confined()
+            && !matches!(command.handling, Handling::Local(Ping | Quit | Reset | Subscribe | Unsubscribe));
+        if refuses {
+            self.refuse(format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                command.name
+            ));
+        }
+        refuses
+    }
+
+    pub fn ping(&mut self, text: Option<&[u8]>) {
+        let is_confined = self.is_confined();
+        self.answer(|reply| match text {
+            _ if is_confined => {
+                reply.array(2);
+                reply.bulk(b"pong");
+                reply.bulk(text.unwrap_or_default());
+            }
+            Some(text) => reply.bulk(text),
+            None => reply.simple("PONG"),
+        });
+    }
+
+    pub fn subscribe(&mut self, args: Args<'_>) -> Result<(), Later> {
+        self.alone()?;
+        let kind = Kind::of(args);
+        let names = if kind == Kind::Monitor {
+            vec![Vec::new()]
+        } else {
+            args.from(1).iter().map(|name| name.to_vec()).collect()
+        };
+        self.wait(Wait::Subscriptions { kind, names, since: self.hub.now });
+        Ok(())
+    }
+
+    /// Answers a request to subscribe, once all nodes have confirmed it or one has refused. Returns whether it has.
+    pub fn join(&mut self, kind: Kind, names: &[Vec<u8>], since: Micros) -> bool {
+        let error = match self
+            .listening()
+            .error
+            .take()
+            .map_or_else(|| self.ask_nodes(kind, names), |error| Err(Unready::Denied(error)))
+        {
+            Ok(()) => None,
+            Err(why) => match self.hopeless(why, since) {
+                None => return false,
+                error => error,
+            },
+        };
+        if let Some(error) = error {
+            for name in names {
+                if !self.listening().confirmed.has(kind, name) {
+                    self.leave(kind, name, |_| true);
+                }
+            }
+            self.answer_with(&error);
+            return true;
+        }
+        for name in names {
+            if self.listening().confirmed.add(kind, name) {
+                self.listening().bytes += name.len() + OVERHEAD;
+            }
+            match kind {
+                Kind::Monitor => self.answer(|reply| reply.ok()),
+                _ => self.confirm(kind, kind.commands().0, Some(name)),
+            }
+        }
+        true
+    }
+
+    fn confirm(&mut self, kind: Kind, command: &str, name: Option<&[u8]>) {
+        let count = self.listening().shown_count(kind);
+        self.push(&wire::reply(self.client.protocol(), |reply| {
+            reply.push(3);
+            reply.bulk(command.as_bytes());
+            reply.bulk_or_nil(name);
+            reply.count(count);
+        }));
+    }
+
+    /// Asks each node for those of these subscriptions that it must have and lacks. Succeeds when all are confirmed.
+    fn ask_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
+        let view = Arc::clone(&self.hub.view);
+        let listening = self.listening();
+        if listening.home.is_none() {
+            listening.home = view.any_master().cloned();
+        }
+        let (mut wanted, mut outcome) = (HashMap::<u64, (Arc<Node>, Vec<&[u8]>)>::default(), Ok(()));
+        for name in names {
+            let nodes = listening.nodes(&view, kind, name);
+            if nodes.is_empty() {
+                outcome = Err(Unready::Failed("no master serves the channel".into()));
+            }
+            for node in nodes {
+                wanted.entry(node.id).or_insert((node, Vec::new())).1.push(name);
+            }
+        }
+        for (node, mut names) in wanted.into_values() {
+            let link = match self.hub.link(self.client, None, &node, Lane::Listener) {
+                Ok(index) => self.hub.links.writable(index),
+                Err(why) => {
+                    self.client
+                        .extras()
+                        .listening
+                        .home
+                        .take_if(|home| home.id == node.id && matches!(why, Unready::Failed(_)));
+                    outcome = Err(why);
+                    continue;
+                }
+            };
+            let Some(link) = link else { continue };
+            let asked = self.client.extras().listening.asked.entry(node.id).or_default();
+            names.retain(|name| asked.add(kind, name));
+            // A node takes only shard channels of one slot together.
+            for names in names.chunks(if kind == Kind::ShardChannel { 1 } else { usize::MAX }) {
+                let name = kind.commands().0;
+                match kind {
+                    Kind::Monitor => {
+                        link.send(&wire::request(&[name.as_bytes()]), Expect::Monitor, self.hub.now)
+                    }
+                    _ => {
+                        let request = wire::request(&[&[name.as_bytes()], names].concat());
+                        link.send(&request, Expect::Confirmations { name, count: names.len() }, self.hub.now);
+                    }
+                }
+            }
+            if !link.is_idle() {
+                outcome = outcome.and(Err(Unready::Soon));
+            }
+        }
+        outcome
+    }
+
+    pub fn unsubscribe(&mut self, args: Args<'_>) -> Result<(), Later> {
+        self.alone()?;
+        let kind = Kind::of(args);
+        let names: Vec<_> = match args.from(1) {
+            [] => self.listening().confirmed.list(kind),
+            names => names.iter().map(|name| name.to_vec()).collect(),
+        };
+        if names.is_empty() {
+            self.confirm(kind, kind.commands().1, None);
+        }
+        for name in names {
+            if self.listening().confirmed.remove(kind, &name) {
+                self.listening().bytes -= name.len() + OVERHEAD;
+                self.leave(kind, &name, |_| true);
+            }
+            self.confirm(kind, kind.commands().1, Some(&name));
+        }
+        Ok(())
+    }
+
+    /// Ends a subscription at the nodes whose ids `at` accepts.
+    fn leave(&mut self, kind: Kind, name: &[u8], at: impl Fn(u64) -> bool) {
+        let (owner, command) = (self.client.me.id, kind.commands().1);
+        for (&node, asked) in &mut self.client.extras().listening.asked {
+            if at(node) && asked.remove(kind, name) && kind != Kind::Monitor {
+                let index = self.hub.links.find(&LinkKey { owner, node, lane: Lane::Listener });
+                if let Some(link) = index.and_then(|index| self.hub.links.writable(index)) {
+                    let expect = Expect::Confirmations { name: command, count: 1 };
+                    link.send(&wire::request(&[command.as_bytes(), name]), expect, self.hub.now);
+                }
+            }
+        }
+    }
+
+    /// Brings subscriptions and tracking to the nodes that must have them now.
+    pub fn restore(&mut self) {
+        let view = Arc::clone(&self.hub.view);
+        // A former master still gets all messages, so a client stays at home for as long as that answers.
+        let is_gone = |home: &mut Arc<Node>| {
+            !view.is_master(home)
+                && (!home.answers.load(Relaxed) || view.nodes().all(|node| node.id != home.id))
+        };
+        if let Some(home) = self.listening().home.take_if(is_gone) {
+            self.drop_listener(home.id);
+        }
+        let mut outcome = self.restore_tracking();
+        for kind in Kind::ALL {
+            let names = self.listening().confirmed.list(kind);
+            if names.is_empty() {
+                continue;
+            }
+            outcome = match (self.ask_nodes(kind, &names), outcome) {
+                (denied @ Err(Unready::Denied(_)), _) => denied,
+                (this, earlier) => earlier.and(this),
+            };
+            for name in names {
+                let wanted = self.listening().nodes(&view, kind, &name);
+                self.leave(kind, &name, |node| wanted.iter().all(|wanted| wanted.id != node));
+            }
+        }
+        let is_joining =
+            matches!(self.busy.wait.as_deref(), Some(Wait::Subscriptions { .. } | Wait::Tracking { .. }));
+        let is_refused = !is_joining && self.listening().error.take().is_some();
+        match outcome {
+            // Redis closes a subscriber whose user has lost the right, too.
+            Err(Unready::Denied(_)) if !is_joining => self.client.reach(Phase::Closing),
+            _ if is_refused => self.client.reach(Phase::Closing),
+            Ok(()) => self.client.extras().needs_restoring = false,
+            Err(_) => self.hub.park(self.client),
+        }
+    }
+
+    fn drop_listener(&mut self, node: u64) {
+        let key = LinkKey { owner: self.client.me.id, node, lane: Lane::Listener };
+        self.hub.links.close(&key);
+        self.listening().forget(node);
+        self.client.extras().needs_restoring = true;
+        self.lose_tracking(key);
+    }
+
+    /// Takes the last reply to a change of subscriptions.
+    pub fn on_confirmed(&mut self, reply: &[u8], key: LinkKey) {
+        match wire::error_text(reply) {
+            Some(error) if Refusal::of(error).is_some() => {
+                self.drop_listener(key.node);
+                self.hub.links.remember(key, Unready::Failed(wire::shown(error)), self.hub.now);
+                self.hub.alarm();
+            }
+            Some(_) => self.listening().error = Some(reply.to_vec()),
+            None => {}
+        }
+        // A message may follow in the same read, and must find its subscription confirmed.
+        self.resume();
+    }
+
+    /// Passes on what a node has sent on its own.
+    pub fn on_push(&mut self, bytes: &[u8], node: &Node) {
+        let push = Value::parse(bytes);
+        let (name, view) = (push.at(1).bytes(), Arc::clone(&self.hub.view));
+        let (kind, channel) = match push.at(0).text() {
+            "invalidate" => return self.on_invalidation(push.at(1)),
+            "message" => (Kind::Channel, name),
+            "pmessage" => (Kind::Pattern, push.at(2).bytes()),
+            "smessage" => (Kind::ShardChannel, name),
+            "sunsubscribe" => {
+                // The slot has moved.
+                if self
+                    .listening()
+                    .asked
+                    .get_mut(&node.id)
+                    .is_some_and(|asked| asked.remove(Kind::ShardChannel, name))
+                {
+                    self.client.extras().needs_restoring = true;
+                }
+                return self.hub.alarm();
+            }
+            _ if bytes.starts_with(b"+") => (Kind::Monitor, name),
+            _ => return,
+        };
+        let listening = self.listening();
+        let is_source = match kind {
+            Kind::ShardChannel => true,
+            _ if kind == Kind::Monitor || is_notification(channel) => view.is_master(node),
+            _ => listening.home.as_ref().is_some_and(|home| home.id == node.id),
+        };
+        let was_asked = listening.asked.get(&node.id).is_some_and(|asked| asked.has(kind, name));
+        if is_source && was_asked && listening.confirmed.has(kind, name) {
+            match (self.client.protocol(), bytes.strip_prefix(b">")) {
+                (Protocol::Resp2, Some(items)) => self.push(&[b"*", items].concat()),
+                _ => self.push(bytes),
+            }
+        }
+    }
+}

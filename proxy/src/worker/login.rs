@@ -1,0 +1,366 @@
+//! Who a client is: `AUTH`, `HELLO`, `SELECT` and `RESET`.
+//!
+//! The proxy knows no users. A node checks each login, and each request runs on a link that is logged in as its client.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use foldhash::HashMap;
+use kv_data::command::Args;
+use kv_data::resp::Protocol;
+
+use super::client::Replies;
+use super::job::{Finish, Job, Route, Then};
+use super::link::Lane;
+use super::serve::{Asked, Later, Serve};
+use crate::freshness::Micros;
+use crate::pipeline::Access;
+use crate::plan::{Handling, Local};
+use crate::table::Command;
+use crate::wire;
+
+/// How long the nodes are taken to need a password after one has said so. This only spares the check of protected mode.
+const CLOSED: Micros = 10_000_000;
+
+const PROTECTED: &str = "DENIED the nodes need no password, so the proxy serves only clients on its own machine. \
+    Set a password, or set protectedMode: false where nobody else can reach the proxy";
+
+const HELLO_WITHOUT_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+    HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time";
+
+pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
+
+/// Whether a client may run commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Login {
+    /// No node was asked yet whether clients need a password.
+    Unknown,
+    Needed,
+    Done,
+    /// The client has the proxy's own login, as the operator does.
+    Own,
+}
+
+/// The state of a connection that a link must share with its clients.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(super) struct Identity {
+    /// User and password.
+    pub login: Option<(Vec<u8>, Vec<u8>)>,
+    pub db: i64,
+    pub resp3: bool,
+    pub no_touch: bool,
+}
+
+impl Identity {
+    #[inline]
+    pub fn protocol(&self) -> Protocol {
+        if self.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+    }
+
+    pub fn user(&self) -> &[u8] {
+        self.login.as_ref().map_or(b"default", |(user, _)| user)
+    }
+}
+
+/// An identity in use. Clients with the same profile share links.
+pub(super) struct Profile {
+    pub id: u64,
+    pub identity: Identity,
+    /// Until then the user is taken to have the right to `MULTI`.
+    pub may_multi_until: Cell<Micros>,
+}
+
+impl std::fmt::Debug for Profile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Profile").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// The profiles of a worker.
+#[derive(Default)]
+pub(super) struct Profiles {
+    all: HashMap<Identity, Rc<Profile>>,
+    last_id: u64,
+}
+
+impl Profiles {
+    pub fn get(&mut self, identity: Identity) -> Rc<Profile> {
+        Rc::clone(self.all.entry(identity).or_insert_with_key(|identity| {
+            self.last_id += 1;
+            Rc::new(Profile { id: self.last_id, identity: identity.clone(), may_multi_until: Cell::new(0) })
+        }))
+    }
+
+    /// Forgets the profiles that have neither a client nor a link.
+    pub fn forget_unused(&mut self, has_link: impl Fn(u64) -> bool) {
+        self.all.retain(|_, profile| Rc::strong_count(profile) > 1 || has_link(profile.id));
+    }
+
+    /// The ids of the profiles that have a client.
+    pub fn in_use(&self) -> impl Iterator<Item = u64> {
+        self.all.values().filter(|profile| Rc::strong_count(profile) > 1).map(|profile| profile.id)
+    }
+}
+
+/// How the proxy confirms a change of profile.
+#[derive(Debug)]
+pub(super) enum Greeting {
+    Ok,
+    /// The reply to `HELLO`, after which the client has this name.
+    Hello(Option<Box<str>>),
+}
+
+/// The options of `HELLO`.
+#[derive(Default)]
+struct Hello<'a> {
+    resp3: Option<bool>,
+    login: Option<(&'a [u8], &'a [u8])>,
+    name: Option<Box<str>>,
+}
+
+impl<'a> Hello<'a> {
+    fn parse(args: Args<'a>) -> Result<Self, String> {
+        let mut hello = Self::default();
+        if args.len() > 1 {
+            hello.resp3 = Some(match args.integer(1) {
+                Ok(version @ (2 | 3)) => version == 3,
+                Ok(_) => return Err("NOPROTO unsupported protocol version".into()),
+                Err(_) => return Err("ERR Protocol version is not an integer or out of range".into()),
+            });
+        }
+        let mut index = 2;
+        while index < args.len() {
+            if args.is(index, "auth") && index + 2 < args.len() {
+                hello.login = Some((args.at(index + 1), args.at(index + 2)));
+                index += 3;
+            } else if args.is(index, "setname") && index + 1 < args.len() {
+                hello.name = Some(name(args.at(index + 1)).ok_or(BAD_NAME)?);
+                index += 2;
+            } else {
+                return Err(format!("ERR Syntax error in HELLO option '{}'", wire::shown(args.at(index))));
+            }
+        }
+        Ok(hello)
+    }
+}
+
+/// The longest name of a client or of its library, and the longest user or password.
+const LONGEST_WORD: usize = 16 * 1024;
+
+/// A word that can stand in `CLIENT LIST`.
+pub(super) fn name(word: &[u8]) -> Option<Box<str>> {
+    let is_fit = word.len() <= LONGEST_WORD && word.iter().all(u8::is_ascii_graphic);
+    is_fit.then(|| String::from_utf8_lossy(word).into())
+}
+
+impl Serve<'_> {
+    /// Whether the client may go on with a request. If not, the request has its reply.
+    #[inline]
+    pub fn admits(&mut self, command: Option<&Command>, args: Args<'_>) -> Result<bool, Later> {
+        match self.client.login {
+            Login::Done | Login::Own => Ok(true),
+            Login::Unknown | Login::Needed => self.admits_stranger(command, args),
+        }
+    }
+
+    #[cold]
+    fn admits_stranger(&mut self, command: Option<&Command>, args: Args<'_>) -> Result<bool, Later> {
+        if let Some(error) = self.busy.refusal.take() {
+            self.answer_with(&error);
+            return Ok(false);
+        }
+        let local = command.and_then(|command| match command.handling {
+            Handling::Local(local @ (Local::Auth | Local::Hello | Local::Quit | Local::Reset)) => Some(local),
+            _ => None,
+        });
+        if self.client.login == Login::Unknown {
+            let logs_in = local
+                .is_some_and(|local| local != Local::Hello || (2..args.len()).any(|at| args.is(at, "auth")));
+            let is_own =
+                local == Some(Local::Auth) && args.len() == 3 && self.is_own_login(args.at(1), args.at(2));
+            if !is_own && (!logs_in || (self.hub.closed_until < self.hub.now && self.is_kept_out_if_open())) {
+                self.alone()?;
+                self.check_openness();
+                return Err(Later);
+            }
+        }
+        if local.is_none() && command.is_some() {
+            self.refuse("NOAUTH Authentication required.");
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn is_kept_out_if_open(&self) -> bool {
+        let is_local =
+            self.client.socket.tcp.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback());
+        self.hub.shared.config.protected_mode && !is_local
+    }
+
+    /// Asks a node whether it lets clients in without a password. A link that got in earlier does not prove that.
+    pub fn check_openness(&mut self) {
+        let mut job = self.job(&wire::request(&[b"HELLO", b"2"]), Route::Login);
+        job.more().preface = Some(wire::request(&[b"RESET"]));
+        self.submit_finishing(job, Finish::Implicit);
+    }
+
+    /// Submits the only job of the present request, which changes nothing at its node.
+    pub fn submit_finishing(&mut self, job: Job, finish: Finish) {
+        self.submit(Job { then: Then::Finish(Box::new(finish)), ..job }, Access::default());
+        self.busy.awaits_empty = true;
+    }
+
+    pub fn learn_openness(&mut self, reply: &[u8]) {
+        match wire::error_text(reply) {
+            None if self.is_kept_out_if_open() => self.refuse_and_close(PROTECTED),
+            None => self.client.login = Login::Done,
+            Some(error) if error.starts_with(b"NOAUTH") => {
+                self.client.login = Login::Needed;
+                self.hub.closed_until = self.hub.now + CLOSED;
+            }
+            Some(_) => self.busy.refusal = Some(reply.to_vec()),
+        }
+    }
+
+    fn is_own_login(&self, user: &[u8], password: &[u8]) -> bool {
+        let login = &self.hub.shared.config.login;
+        // Hashes are compared, so the time does not tell how much of the password was right.
+        let is_password =
+            |own: String| crate::scripts::sha_of(own.as_bytes()) == crate::scripts::sha_of(password);
+        login.user.as_ref().is_some_and(|own| own != "default" && own.as_bytes() == user)
+            && login.password().ok().flatten().is_some_and(is_password)
+    }
+
+    pub fn auth(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+        self.alone()?;
+        let identity = self.client.profile.identity.clone();
+        match *asked.args.from(1) {
+            [password] => self.log_in(asked.bytes, (b"default", password), identity, Greeting::Ok),
+            [user, password] => self.log_in(asked.bytes, (user, password), identity, Greeting::Ok),
+            _ => self.refuse("ERR syntax error"),
+        }
+        Ok(())
+    }
+
+    fn log_in(
+        &mut self,
+        request: &[u8],
+        (user, password): (&[u8], &[u8]),
+        identity: Identity,
+        greeting: Greeting,
+    ) {
+        // A node closes a connection that sends more before its login, and the link serves other clients, too.
+        if user.len().max(password.len()) > LONGEST_WORD {
+            return self.refuse("WRONGPASS invalid username-password pair or user is disabled.");
+        }
+        let profile =
+            self.hub.profiles.get(Identity { login: Some((user.to_vec(), password.to_vec())), ..identity });
+        if self.is_own_login(user, password) {
+            self.assume(profile, greeting);
+            self.client.login = Login::Own;
+        } else {
+            self.submit_finishing(self.job(request, Route::Login), Finish::Become { profile, greeting });
+        }
+    }
+
+    pub fn hello(&mut self, args: Args<'_>) -> Result<(), Later> {
+        self.alone()?;
+        let Hello { resp3, login, name } = match Hello::parse(args) {
+            Ok(hello) => hello,
+            Err(error) => {
+                self.refuse(error);
+                return Ok(());
+            }
+        };
+        let mut identity = self.client.profile.identity.clone();
+        identity.resp3 = resp3.unwrap_or(identity.resp3);
+        match (login, self.client.login) {
+            (Some(login), _) => {
+                self.log_in(
+                    &wire::request(&[b"AUTH", login.0, login.1]),
+                    login,
+                    identity,
+                    Greeting::Hello(name),
+                );
+            }
+            (None, Login::Unknown | Login::Needed) => self.refuse(HELLO_WITHOUT_LOGIN),
+            (None, Login::Done | Login::Own) => {
+                let profile = self.hub.profiles.get(identity);
+                self.assume(profile, Greeting::Hello(name));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn select(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+        self.alone()?;
+        match asked.args.integer(1) {
+            Err(error) => self.refuse(error.to_string()),
+            Ok(db) if db != 0 && !self.hub.view.is_one_server() => {
+                self.refuse("ERR SELECT is not allowed in cluster mode: several shards have only database 0");
+            }
+            Ok(db) => self.change(asked.bytes, Identity { db, ..self.client.profile.identity.clone() }),
+        }
+        Ok(())
+    }
+
+    /// Gives the client another identity, if a link with that identity runs `request` without an error.
+    pub fn change(&mut self, request: &[u8], identity: Identity) {
+        let profile = self.hub.profiles.get(identity);
+        let mut job = self.job(request, Route::Any);
+        job.more().profile = Some(Rc::clone(&profile));
+        self.submit_finishing(job, Finish::Become { profile, greeting: Greeting::Ok });
+    }
+
+    /// Gives the client a profile that a node has accepted, and tells it so.
+    pub fn assume(&mut self, profile: Rc<Profile>, greeting: Greeting) {
+        if self.client.login != Login::Own || profile.identity.login != self.client.profile.identity.login {
+            self.client.login = Login::Done;
+        }
+        let has_changed = std::mem::replace(&mut self.client.profile, profile).id != self.client.profile.id;
+        if has_changed && self.close_links(Lane::Own) {
+            self.invalidate_all();
+            self.client.extras().needs_restoring = true;
+        }
+        let Greeting::Hello(name) = greeting else { return self.answer(|reply| reply.ok()) };
+        if let Some(name) = name {
+            self.client.names.get_or_insert_default().name = name;
+        }
+        let (kind, id) = (self.hub.view.kind.clone(), self.client.me.id);
+        self.answer(|reply| {
+            reply.map(7);
+            [b"server", kind.server.as_bytes(), b"version", kind.version.as_bytes(), b"proto"]
+                .into_iter()
+                .for_each(|word| reply.bulk(word));
+            reply.integer(if reply.protocol() == Protocol::Resp3 { 3 } else { 2 });
+            reply.bulk(b"id");
+            reply.integer(id.cast_signed());
+            ["mode", "standalone", "role", "master", "modules"]
+                .into_iter()
+                .for_each(|word| reply.bulk(word.as_bytes()));
+            reply.array(0);
+        });
+    }
+
+    /// Closes the client's own links of a lane. Returns whether there were any.
+    pub fn close_links(&mut self, lane: Lane) -> bool {
+        let Some(extras) = &mut self.client.extras else { return false };
+        let closed =
+            extras.links.extract_if(.., |key| key.lane == lane).filter_map(|key| self.hub.links.close(&key));
+        closed.count() > 0
+    }
+
+    pub fn reset(&mut self) -> Result<(), Later> {
+        self.alone()?;
+        self.close_links(Lane::Own);
+        self.close_links(Lane::Listener);
+        self.client.profile = self.hub.profiles.get(Identity::default());
+        (self.client.extras, self.client.login, self.client.replies) = (None, Login::Unknown, Replies::On);
+        if let Some(names) = &mut self.client.names {
+            names.name = "".into();
+        }
+        self.busy.is_muted = false;
+        self.answer(|reply| reply.simple("RESET"));
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! A thread that serves clients. Each worker has its own clients and its own connections to nodes (*links*).
+//!
+//! A request passes these files: `serve` reads it, `requests` makes jobs of it, `dispatch` sends them, `replies` takes the answers, and
+//! `finish` writes the reply. The other files hold the commands that concern a connection.
+
+mod admin;
+mod client;
+mod crew;
+mod dispatch;
+mod finish;
+mod hub;
+mod job;
+mod link;
+mod links;
+mod listening;
+mod login;
+mod replies;
+mod requests;
+mod serve;
+mod tracking;
+mod transaction;
+mod upkeep;
+mod waiting;
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use client::{Client, ClientRef};
+pub use crew::Crew;
+use crew::{Mail, WAKER};
+pub use hub::Ending;
+use hub::Hub;
+use links::Source;
+use mio::{Events, Interest, Poll};
+use serve::Serve;
+use slab::Slab;
+
+use crate::net::Socket;
+use crate::shared::{Shared, lock};
+use crate::stats::Stats;
+use crate::view::View;
+
+/// How often waiting requests are tried again.
+const RETRY: Duration = Duration::from_millis(4);
+
+/// How often silent links are looked for.
+const CHECK: Duration = Duration::from_millis(100);
+
+/// The state of one thread.
+pub struct Worker {
+    clients: Slab<Client>,
+    hub: Hub,
+    timers: upkeep::Timers,
+}
+
+impl Worker {
+    /// Serves clients until the process ends.
+    fn run(&mut self, mut poll: Poll, mail: &mpsc::Receiver<Mail>) -> io::Result<()> {
+        let mut events = Events::with_capacity(1024);
+        loop {
+            let timeout = match &self.hub {
+                hub if !hub.queue.is_empty() || !hub.links.unread.is_empty() => Duration::ZERO,
+                hub if !hub.parked.is_empty() => RETRY,
+                _ => CHECK,
+            };
+            match poll.poll(&mut events, Some(timeout)) {
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                _ => self.hub.now = self.hub.shared.now(),
+            }
+            for index in std::mem::take(&mut self.hub.links.unread) {
+                self.read_link(index);
+            }
+            for event in &events {
+                match Source::of(event.token()) {
+                    _ if event.token() == WAKER => mail.try_iter().for_each(|errand| errand(self)),
+                    Source::Client(key) => {
+                        if let Some(client) = self.clients.get_mut(key) {
+                            client.socket.note(event);
+                            self.hub.enqueue(client);
+                        }
+                    }
+                    Source::Link(index) => {
+                        self.hub.links.note(index, event);
+                        self.read_link(index);
+                    }
+                }
+            }
+            self.keep_up();
+            self.serve_queue();
+            self.flush_links();
+            self.limit_memory();
+        }
+    }
+
+    fn serve_queue(&mut self) {
+        let mut queue = std::mem::take(&mut self.hub.queue);
+        for client in queue.drain(..) {
+            if self.with_client(client, |serve| serve.turn()) == Some(false) {
+                self.close(client);
+            }
+        }
+        if self.hub.queue.is_empty() {
+            self.hub.queue = queue;
+        }
+    }
+
+    /// Works on a client, if it still exists.
+    #[inline]
+    fn with_client<T>(&mut self, which: ClientRef, work: impl FnOnce(&mut Serve<'_>) -> T) -> Option<T> {
+        let client = self.clients.get_mut(which.key).filter(|client| client.me == which)?;
+        let mut busy = client.busy.take().or_else(|| self.hub.spare.pop()).unwrap_or_default();
+        let result = work(&mut Serve { client, busy: &mut busy, hub: &mut self.hub });
+        if client.is_queued || !busy.is_idle() {
+            client.busy = Some(busy);
+        } else {
+            busy.clear();
+            self.hub.spare.push(busy);
+        }
+        Some(result)
+    }
+
+    /// Works on a client, which then gets a turn to send and receive.
+    #[inline]
+    fn wake(&mut self, which: ClientRef, work: impl FnOnce(&mut Serve<'_>)) {
+        self.with_client(which, |serve| {
+            serve.hub.enqueue(serve.client);
+            work(serve);
+        });
+    }
+
+    fn everybody(&self) -> Vec<ClientRef> {
+        self.clients.iter().map(|(_, client)| client.me).collect()
+    }
+
+    /// Takes over a new connection.
+    pub fn adopt(&mut self, tcp: std::net::TcpStream) {
+        let mut socket = Socket::accepted(mio::net::TcpStream::from_std(tcp), &lock(&self.hub.shared.tls));
+        let me = ClientRef { key: self.clients.vacant_key(), id: self.hub.next_client_id() };
+        let token = Source::Client(me.key).token();
+        match self.hub.links.registry.register(
+            &mut socket.tcp,
+            token,
+            Interest::READABLE | Interest::WRITABLE,
+        ) {
+            Ok(()) => {
+                let profile = self.hub.profiles.get(login::Identity::default());
+                self.clients.insert(Client::new(socket, me, profile, self.hub.now));
+            }
+            Err(error) => {
+                tracing::warn!("Cannot serve a new client: {error}");
+                self.hub.shared.clients.fetch_sub(1, Relaxed);
+            }
+        }
+    }
+
+    fn close(&mut self, which: ClientRef) {
+        if self.clients.get(which.key).is_none_or(|client| client.me != which) {
+            return;
+        }
+        let client = self.clients.remove(which.key);
+        for key in client.extras.iter().flat_map(|extras| &extras.links) {
+            self.hub.links.close(key);
+        }
+        self.hub.memory -= client.charged;
+        self.hub.shared.clients.fetch_sub(1, Relaxed);
+    }
+
+    /// Routes by a new view from now on.
+    pub fn show(&mut self, view: Arc<View>) {
+        let has_moved = view.map != self.hub.view.map;
+        self.hub.view = view;
+        self.hub.wake_parked(&mut self.clients);
+        let with_links = self.clients.iter().filter(|(_, client)| client.extras.is_some());
+        for client in with_links.map(|(_, client)| client.me).collect::<Vec<_>>() {
+            self.wake(client, |serve| {
+                if has_moved {
+                    serve.invalidate_all();
+                }
+                serve.client.extras().needs_restoring = true;
+            });
+        }
+    }
+
+    /// Closes each client as soon as it has no open request.
+    pub fn end(&mut self, ending: Ending) {
+        self.hub.ending = Some(ending);
+        for client in self.everybody() {
+            self.wake(client, |_| ());
+        }
+    }
+
+    /// The counts of this worker.
+    pub fn stats(&self) -> Stats {
+        let Hub { stats, memory, links, parked, .. } = &self.hub;
+        Stats { memory: *memory, links: links.len(), waiting_clients: parked.len(), ..stats.clone() }
+    }
+}
+
+/// Starts the threads. `failed` is called if one of them cannot go on.
+pub fn start(shared: &Arc<Shared>, view: &Arc<View>, failed: fn(io::Error)) -> io::Result<Crew> {
+    let polls = (0..shared.config.threads).map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
+    let (crew, mailboxes) = Crew::new(&polls)?;
+    // The proxies behind one address hardly ever give two clients the same id.
+    let first_id = fastrand::u64(1..1 << 20) << 32;
+    for (index, (poll, mail)) in polls.into_iter().zip(mailboxes).enumerate() {
+        let (shared, view, crew) = (Arc::clone(shared), Arc::clone(view), crew.clone());
+        let registry = poll.registry().try_clone()?;
+        std::thread::Builder::new().name(format!("kv-proxy-{index}")).spawn(move || {
+            let hub = Hub::new(shared, view, (crew, index), registry, first_id);
+            let mut worker = Worker { clients: Slab::new(), hub, timers: upkeep::Timers::default() };
+            if let Err(error) = worker.run(poll, &mail) {
+                failed(error);
+            }
+        })?;
+    }
+    Ok(crew)
+}

@@ -1,0 +1,262 @@
+//! Reads from links, and deals with the refusals of nodes and with links that break.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::Worker;
+use super::client::{Phase, consume};
+use super::job::Job;
+use super::link::{Heard, Lane, LinkKey};
+use super::links::Unready;
+use super::serve::Serve;
+use crate::freshness::Micros;
+use crate::net::Got;
+use crate::pipeline::Ticket;
+use crate::refusal::Refusal;
+use crate::shared::lock;
+use crate::view::Node;
+use crate::wire;
+
+/// The most reads from one link in a turn.
+const MOST_READS: usize = 16;
+
+/// How many redirections in a row are followed without a pause.
+const AT_ONCE: u32 = 3;
+
+/// The longest pause before a job is sent again.
+const LONGEST_PAUSE: Micros = 50_000;
+
+/// How long commands are taken apart after a single shard has refused keys of several slots.
+const SPLITTING: Micros = 5_000_000;
+
+/// A blocking job that a node has kept for this long begins its time to wait anew.
+const SERVED: Micros = 100_000;
+
+impl Worker {
+    /// Takes in what a node has sent.
+    pub(super) fn read_link(&mut self, index: usize) {
+        for _ in 0..MOST_READS {
+            let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.socket.is_readable())
+            else {
+                return;
+            };
+            let count = match link.socket.read(&mut self.hub.scratch) {
+                Ok(Got::Bytes(count)) => count,
+                Ok(Got::Nothing) => continue,
+                Ok(Got::End) => return self.fail_link(index, "the node has closed the connection"),
+                Err(error) => return self.fail_link(index, &error.to_string()),
+            };
+            // A write counts as done at this time, so the time must be taken after its reply has come.
+            self.hub.now = self.hub.shared.now();
+            link.heard = self.hub.now;
+            link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());
+            if link.input.len() > self.hub.most_memory {
+                return self.fail_link(index, "a reply is larger than maxMemory allows");
+            }
+            self.take_replies(index);
+        }
+        self.hub.links.unread.push(index);
+    }
+
+    fn take_replies(&mut self, index: usize) {
+        let Some(link) = self.hub.links.all.get_mut(index) else { return };
+        let (mut input, mut taken) = (std::mem::take(&mut link.input), 0);
+        let (key, serial, owner, node) = (link.key, link.serial, link.client, Arc::clone(&link.node));
+        // A reply can make its client close the link.
+        while let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.serial == serial) {
+            let rest = input.get(taken..).unwrap_or_default();
+            let reply = match link.scanner.scan(rest) {
+                Ok(Some(length)) => rest.get(..length).unwrap_or_default(),
+                Ok(None) => {
+                    consume(&mut input, taken);
+                    link.input = input;
+                    return;
+                }
+                Err(error) => return self.fail_link(index, &error.to_string()),
+            };
+            taken += reply.len();
+            match (link.hear(reply), owner) {
+                (Heard::Reply { client, ticket, instead }, _) => {
+                    self.wake(client, |serve| {
+                        serve.on_reply(ticket, instead.as_deref().unwrap_or(reply), &node)
+                    });
+                }
+                (Heard::Denied(error), _) => return self.deny_link(index, error),
+                (Heard::Ready, _) => {
+                    self.hub.links.succeeded(&key);
+                    match owner {
+                        Some(client) => self.wake(client, |_| ()),
+                        None => self.hub.wake_parked(&mut self.clients),
+                    }
+                }
+                (Heard::Push, Some(client)) => self.wake(client, |serve| serve.on_push(reply, &node)),
+                (Heard::Confirmed, Some(client)) => self.wake(client, |serve| serve.on_confirmed(reply, key)),
+                (Heard::Push | Heard::Confirmed | Heard::Nothing, _) => {}
+            }
+        }
+    }
+
+    /// Writes to all links that have got requests in this turn.
+    pub(super) fn flush_links(&mut self) {
+        while let Some(index) = self.hub.links.dirty.pop() {
+            let Some(link) = self.hub.links.all.get_mut(index) else { continue };
+            link.is_dirty = false;
+            if let Err(error) = link.flush(self.hub.now) {
+                // The replies that came before the end still count.
+                let serial = link.serial;
+                link.socket.expect_end();
+                self.read_link(index);
+                if self.hub.links.all.get(index).is_some_and(|link| link.serial == serial) {
+                    self.fail_link(index, &error.to_string());
+                }
+            }
+        }
+    }
+
+    fn deny_link(&mut self, index: usize, error: Vec<u8>) {
+        let passes = [&b"-LOADING"[..], b"-BUSY", b"-ERR max number", b"-DENIED"]
+            .iter()
+            .any(|start| error.starts_with(start));
+        match wire::error_text(&error) {
+            Some(text) if passes => self.fail_link(index, &wire::shown(text)),
+            _ => self.drop_link(index, "", Some(error)),
+        }
+    }
+
+    /// Ends a link. Its jobs are sent again, unless they are writes that may have run.
+    pub(super) fn fail_link(&mut self, index: usize, cause: &str) {
+        self.drop_link(index, cause, None);
+    }
+
+    fn drop_link(&mut self, index: usize, cause: &str, denial: Option<Vec<u8>>) {
+        let Some(key) = self.hub.links.all.get(index).map(|link| link.key) else { return };
+        let Some(link) = self.hub.links.close(&key) else { return };
+        link.socket.abandon();
+        let cause = format!("{}: {cause}", link.node.address);
+        if !link.is_ready {
+            let why = denial.map_or_else(|| Unready::Failed(cause.clone()), Unready::Denied);
+            self.hub.links.remember(key, why, self.hub.now);
+        }
+        if key.lane == Lane::Replica && link.is_ready {
+            // The replica may come back without its data.
+            link.node.as_of.store(0, Relaxed);
+        }
+        self.hub.alarm();
+        for (client, ticket, has_left) in link.jobs() {
+            self.wake(client, |serve| serve.on_lost(ticket, has_left, &cause));
+        }
+        if let Some(client) = link.client {
+            self.wake(client, |serve| serve.on_link_lost(key, link.is_ready));
+        }
+    }
+}
+
+impl Serve<'_> {
+    #[inline]
+    fn on_reply(&mut self, ticket: Ticket, reply: &[u8], node: &Node) {
+        if let Some(error) = wire::error_text(reply)
+            && self.is_refused(ticket, error, node)
+        {
+            return;
+        }
+        self.note_write(ticket);
+        if let Some(job) = self.busy.pipeline.answered(ticket, reply) {
+            self.complete(job, reply);
+        }
+    }
+
+    /// Records when a write has run, so that later reads avoid the replicas that lack it.
+    #[inline]
+    fn note_write(&mut self, ticket: Ticket) {
+        if self.hub.shared.written.is_kept()
+            && let Some((job, access)) = self.busy.pipeline.get(ticket)
+            && access.writes
+        {
+            self.hub.shared.written.note(&access.keys, self.hub.now);
+            if job.traits.runs_script {
+                self.client.ran_script = self.hub.now;
+            }
+        }
+    }
+
+    /// Has a job sent again if the error says that it has not run. Returns whether it does.
+    #[cold]
+    fn is_refused(&mut self, ticket: Ticket, error: &[u8], node: &Node) -> bool {
+        let Some((job, access)) = self.busy.pipeline.get(ticket) else { return false };
+        let must_split = job.traits.can_split && error.starts_with(b"CROSSSLOT ");
+        let is_unconfirmed_read = !access.writes && error.starts_with(b"UNCERTAIN ");
+        let redirect = match Refusal::of(error) {
+            Some(Refusal::Moved { host, port }) => Some((host, port, false)),
+            Some(Refusal::Ask { host, port }) => Some((host, port, true)),
+            Some(Refusal::NotNow) => None,
+            None if must_split || is_unconfirmed_read => None,
+            None => return false,
+        };
+        let redirect =
+            redirect.and_then(|(host, port, asks)| Some((self.hub.named(host, port, node)?, asks)));
+        if let Some((node, false)) = &redirect {
+            *lock(&self.hub.shared.hint) = Some(node.address);
+        }
+        if must_split {
+            self.hub.splits_until = self.hub.now + SPLITTING;
+        }
+        self.hub.prepare_retry(job, format!("{} says: {}", node.address, wire::shown(error)), redirect);
+        job.more().must_split = must_split;
+        self.busy.pipeline.returned(ticket);
+        true
+    }
+
+    fn on_lost(&mut self, ticket: Ticket, has_left: bool, cause: &str) {
+        self.note_write(ticket);
+        let Some((job, access)) = self.busy.pipeline.get(ticket) else { return };
+        if job.traits.blocks && self.hub.ending.is_some() {
+            return self.client.reach(Phase::Broken);
+        }
+        if has_left && access.writes {
+            job.more().cause = cause.into();
+        } else {
+            self.hub.prepare_retry(job, cause.into(), None);
+        }
+        if has_left { self.busy.pipeline.lost(ticket) } else { self.busy.pipeline.returned(ticket) }
+    }
+
+    pub fn on_link_lost(&mut self, key: LinkKey, was_ready: bool) {
+        let extras = self.client.extras();
+        extras.links.retain(|own| *own != key);
+        if key.lane == Lane::Listener {
+            extras.listening.forget(key.node);
+        }
+        if was_ready {
+            extras.needs_restoring = true;
+            self.lose_tracking(key);
+        }
+    }
+}
+
+impl super::hub::Hub {
+    /// Says when and where a job that has not run is sent again.
+    fn prepare_retry(&mut self, job: &mut Job, cause: String, redirect: Option<(Arc<Node>, bool)>) {
+        if job.traits.blocks && self.now.saturating_sub(job.since.max(job.more().resent)) > SERVED {
+            (job.since, job.more().returns) = (self.now, 0);
+        }
+        let more = job.more();
+        more.returns += 1;
+        let is_prompt = more.returns == 1 || (redirect.is_some() && more.returns <= AT_ONCE);
+        let pause = if is_prompt { 0 } else { (1000 << more.returns.min(10)).min(LONGEST_PAUSE) };
+        (more.paused, more.redirect, more.cause) = ((self.now + pause, self.view.map), redirect, cause);
+        self.stats.retries += 1;
+        self.alarm();
+    }
+
+    /// The node that a redirection of `from` names. A name that the view lacks gives none: the watcher will resolve it.
+    fn named(&mut self, host: &str, port: u16, from: &Node) -> Option<Arc<Node>> {
+        let ip = if host.is_empty() { Some(from.address.ip()) } else { host.parse::<IpAddr>().ok() };
+        let is_named = |node: &&Arc<Node>| {
+            node.address.port() == port && (Some(node.address.ip()) == ip || node.host == host)
+        };
+        let linked = self.links.all.iter().map(|(_, link)| &link.node);
+        let known = self.view.nodes().chain(linked).find(is_named).cloned();
+        known.or_else(|| ip.map(|ip| Node::new(SocketAddr::new(ip, port), &ip.to_string())))
+    }
+}

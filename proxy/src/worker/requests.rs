@@ -1,0 +1,325 @@
+//! Makes jobs of a client's request.
+
+use std::sync::Arc;
+
+use kv_core::slot::{Slot, key_slot};
+use kv_data::command::Args;
+
+use super::client::{Phase, Replies};
+use super::job::{Finish, Job, Route, Then, Traits};
+use super::serve::{Asked, Later, Serve};
+use crate::config::ReadFrom;
+use crate::pipeline::Access;
+use crate::plan::{self, Combine, Cursor, Handling, Local, Merge, Split};
+use crate::scripts::{self, Scripts, Sha};
+use crate::shared::lock;
+use crate::stats::SAMPLED;
+use crate::table::{Command, KeyPlaces, unknown_command};
+use crate::view::View;
+use crate::wire;
+
+/// Larger requests go on a link of the client's own. They would hold up others, and a node closes the connection of a request above
+/// its `proto-max-bulk-len`, which is at least this.
+pub(super) const LARGE: usize = 1 << 20;
+
+pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot, and the proxy cannot make this atomic \
+    over several slots: give the keys one hash tag, as in {user1}:a and {user1}:b";
+
+/// The subcommands of `DEBUG` whose next word is a key.
+const DEBUG_OF_KEY: [&str; 6] = ["object", "digest-value", "listpack", "quicklist", "sdslen", "htstats-key"];
+
+/// The keys of a request.
+pub(super) struct Keys {
+    pub places: KeyPlaces,
+    /// The slot of the first key.
+    pub slot: Option<Slot>,
+    /// Whether all keys are in that slot.
+    pub are_together: bool,
+    pub access: Access,
+}
+
+impl Serve<'_> {
+    /// Takes one request.
+    #[inline]
+    pub fn take(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+        let view = Arc::clone(&self.hub.view);
+        let (command, replies) = (view.table.find(asked.args), self.client.replies);
+        self.busy.is_muted = replies != Replies::On;
+        self.client.last_command = command.map(|command| command.id);
+        if self.admits(command, asked.args)? {
+            match command {
+                Some(command) => self.run(&view, command, asked)?,
+                None => self.unknown(asked.args),
+            }
+        }
+        if let Some(command) = command {
+            self.hub.stats.count_request(command.id);
+        }
+        if replies == Replies::SkipNext && self.client.replies == replies {
+            self.client.replies = Replies::On;
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn unknown(&mut self, args: Args<'_>) {
+        // A web page can make a browser send this, with commands in the body.
+        if args.is(0, "post") || args.is(0, "host:") {
+            return self.client.reach(Phase::Broken);
+        }
+        self.refuse(unknown_command(args));
+    }
+
+    #[inline]
+    fn run(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+        let args = asked.args;
+        if !command.takes(args.len()) {
+            self.refuse(command.arity_error());
+            return Ok(());
+        }
+        if self.client.extras.is_some()
+            && (self.refuses_subscriber(command) || self.queues(view, command, asked))
+        {
+            return Ok(());
+        }
+        match command.handling {
+            Handling::Forward
+            | Handling::AtMaster
+            | Handling::Script
+            | Handling::Publish
+            | Handling::Split(_) => {
+                return self.forward(view, command, asked);
+            }
+            Handling::Masters(_)
+                if command.name == "debug" && DEBUG_OF_KEY.iter().any(|it| args.is(1, it)) =>
+            {
+                self.alone()?;
+                self.submit(self.job(asked.bytes, Route::Slot(key_slot(args.at(2)))), Access::default());
+            }
+            Handling::Masters(combine) | Handling::Urgent(combine) => {
+                self.ask_all(view, command, asked, combine)?
+            }
+            Handling::Nodes => self.ask_all(view, command, asked, Combine::First)?,
+            Handling::Scan => self.scan(view, args)?,
+            Handling::Local(local) => self.run_local(local, command, asked)?,
+            Handling::Refuse(error) => self.refuse(error),
+        }
+        Ok(())
+    }
+
+    fn run_local(&mut self, local: Local, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+        let args = asked.args;
+        match local {
+            Local::Ping if args.len() > 2 => self.refuse(command.arity_error()),
+            Local::Ping => self.ping(args.get(1)),
+            Local::Echo => self.answer(|reply| reply.bulk(args.at(1))),
+            Local::Quit => {
+                self.answer(|reply| reply.ok());
+                self.client.reach(Phase::Closing);
+            }
+            Local::Auth => self.auth(asked)?,
+            Local::Hello => self.hello(args)?,
+            Local::Select => self.select(asked)?,
+            Local::Reset => self.reset()?,
+            Local::Client => self.client_command(command, args)?,
+            Local::Proxy => self.proxy_command(args)?,
+            Local::Multi => self.multi()?,
+            Local::Exec => self.exec()?,
+            Local::Discard => self.discard(),
+            Local::Watch => self.watch(command, asked)?,
+            Local::Unwatch => {
+                self.unwatch();
+                self.answer(|reply| reply.ok());
+            }
+            Local::Subscribe | Local::Monitor => self.subscribe(args)?,
+            Local::Unsubscribe => self.unsubscribe(args)?,
+            Local::Wait => self.wait_for_replicas(args)?,
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub fn keys(&mut self, command: &Command, args: Args<'_>) -> Keys {
+        let places = command.keys(args);
+        let mut access = Access { writes: !command.reads_only, ..Access::default() };
+        let (mut slot, mut are_together) = (None, true);
+        for key in places.iter().map(|place| args.at(*place)) {
+            let this = key_slot(key);
+            are_together &= *slot.get_or_insert(this) == this;
+            access.keys.push(self.hub.shared.hash(key));
+            if self.hub.random.u32(..).is_multiple_of(SAMPLED) {
+                self.hub.stats.count_key(key);
+            }
+        }
+        if command.handling == Handling::Publish && places.is_empty() {
+            access.keys.push(self.hub.shared.hash(args.at(1)));
+        }
+        Keys { places, slot, are_together, access }
+    }
+
+    /// Sends a request to the shard of its keys.
+    #[inline]
+    fn forward(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+        let args = asked.args;
+        let keys = self.keys(command, args);
+        let blocks = command.blocks && may_block(command, args, &keys.places);
+        let on_own_link = blocks || asked.bytes.len() > LARGE;
+        if on_own_link {
+            self.alone()?;
+        }
+        let split = match command.handling {
+            Handling::Split(how) if !keys.are_together && !blocks => Some(how),
+            _ => None,
+        };
+        let for_replicas = self.may_read_at_replica(command) && !blocks && keys.slot.is_some();
+        if !keys.are_together {
+            let is_whole = view.is_one_server() && (split.is_none() || self.hub.splits_until < self.hub.now);
+            // A replica of a cluster takes only keys of one slot together.
+            let suits_replicas =
+                for_replicas && view.kind.is_cluster && matches!(split, Some(Split::Values | Split::Count));
+            if !is_whole || suits_replicas {
+                let traits = Traits { for_replicas, on_own_link, ..self.job(&[], Route::Any).traits };
+                match split.map(|how| self.parts(how, command, args, traits)) {
+                    Some(Ok(parts)) => parts.into_iter().for_each(|(job, access)| self.submit(job, access)),
+                    Some(Err(error)) => self.refuse(error),
+                    None => self.refuse(CROSS_SLOT),
+                }
+                self.take_caching();
+                return Ok(());
+            }
+        }
+        let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
+        job.traits = Traits {
+            for_replicas: for_replicas && (keys.are_together || !view.kind.is_cluster),
+            on_own_link,
+            blocks,
+            runs_script: command.handling == Handling::Script,
+            can_split: split.is_some(),
+            ..job.traits
+        };
+        if let Some(sha) = self.note_script(command, args) {
+            job.more().scripts.push(sha);
+        }
+        if let Some(caching) = self.take_caching() {
+            job.more().preface = Some(caching);
+        }
+        self.submit(job, keys.access);
+        Ok(())
+    }
+
+    #[inline]
+    fn may_read_at_replica(&self, command: &Command) -> bool {
+        self.hub.shared.config.reads.from != ReadFrom::Master
+            && command.reads_only
+            && matches!(command.handling, Handling::Forward | Handling::Split(_))
+            && command.name != "touch"
+            && !self.client.is_in_transaction()
+    }
+
+    /// The jobs for a request with keys of several slots.
+    pub fn parts(
+        &self,
+        how: Split,
+        command: &Command,
+        args: Args<'_>,
+        traits: Traits,
+    ) -> Result<Vec<(Job, Access)>, String> {
+        let (parts, merge) =
+            plan::split(how, args, &command.keys(args)).ok_or_else(|| command.arity_error())?;
+        let (writes, caching) = (!command.reads_only, self.caching());
+        let make = |part: plan::Part<'_>| {
+            let job = self.job(&wire::request(&part.words), Route::Slot(part.slot));
+            let mut job = Job { then: Then::Gather, traits, command: command.id, ..job };
+            if caching.is_some() {
+                job.more().preface.clone_from(&caching);
+            }
+            (job, Access { writes, keys: part.keys.iter().map(|key| self.hub.shared.hash(key)).collect() })
+        };
+        let mut jobs: Vec<_> = parts.into_iter().map(make).collect();
+        if let Some((last, _)) = jobs.last_mut() {
+            last.then = Then::Finish(Box::new(Finish::Merge { merge, writes }));
+        }
+        Ok(jobs)
+    }
+
+    /// Sends a request to all masters, or to all nodes.
+    fn ask_all(
+        &mut self,
+        view: &View,
+        command: &Command,
+        asked: Asked<'_>,
+        combine: Combine,
+    ) -> Result<(), Later> {
+        self.alone()?;
+        self.note_script(command, asked.args);
+        let mut routes: Vec<_> = view.shards.iter().map(|shard| Route::Slot(shard.slot())).collect();
+        if command.handling == Handling::Nodes {
+            routes.extend(view.shards.iter().flat_map(|shard| &shard.replicas).cloned().map(Route::Node));
+        }
+        if routes.is_empty() {
+            routes.push(Route::Slot(0));
+        }
+        let (writes, count) = (!command.reads_only, routes.len());
+        for (index, route) in routes.into_iter().enumerate() {
+            let mut job = self.job(asked.bytes, route);
+            job.traits.on_own_link =
+                matches!(command.handling, Handling::Urgent(_)) || asked.bytes.len() > LARGE;
+            job.then = match index + 1 == count {
+                true => Then::Finish(Box::new(Finish::Merge { merge: Merge::Combine(combine), writes })),
+                false => Then::Gather,
+            };
+            self.submit(job, Access { writes, ..Access::default() });
+        }
+        Ok(())
+    }
+
+    fn scan(&mut self, view: &View, args: Args<'_>) -> Result<(), Later> {
+        self.alone()?;
+        let Some(number) = args.text(1).ok().and_then(|text| text.parse().ok()) else {
+            self.refuse("ERR invalid cursor");
+            return Ok(());
+        };
+        let shards = view.shards.len();
+        let cursor = Cursor::read(number, view.map, shards);
+        let inner = cursor.inner.to_string();
+        let request = wire::request(&[&[args.at(0), inner.as_bytes()], args.from(2)].concat());
+        let mut job =
+            self.job(&request, Route::Slot(view.shards.get(cursor.shard).map_or(0, |shard| shard.slot())));
+        job.then =
+            Then::Finish(Box::new(Finish::Merge { merge: Merge::Scan { cursor, shards }, writes: false }));
+        self.submit(job, Access::default());
+        Ok(())
+    }
+
+    /// Keeps the text of a script that a request brings. Returns the name of the script that a request asks for.
+    #[inline]
+    pub fn note_script(&mut self, command: &Command, args: Args<'_>) -> Option<Sha> {
+        if command.handling == Handling::Forward {
+            return None;
+        }
+        let text = match command.name.as_str() {
+            "evalsha" | "evalsha_ro" => return scripts::sha(args.at(1)),
+            "eval" | "eval_ro" => args.at(1),
+            "script|load" => args.at(2),
+            "script|flush" => {
+                *lock(&self.hub.shared.scripts) = Scripts::default();
+                self.hub.crew.tell_all(|worker| {
+                    worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear())
+                });
+                return None;
+            }
+            _ => return None,
+        };
+        if text.len() <= LARGE {
+            let sha = scripts::sha_of(text);
+            lock(&self.hub.shared.scripts).keep(sha, text);
+        }
+        None
+    }
+}
+
+/// Whether a request of a blocking command may wait. Reads of streams do so only with the option `BLOCK`.
+fn may_block(command: &Command, args: Args<'_>, places: &[usize]) -> bool {
+    let first_key = places.first().copied().unwrap_or(args.len());
+    !command.name.starts_with("xread") || (1..first_key).any(|index| args.is(index, "block"))
+}

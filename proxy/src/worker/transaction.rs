@@ -1,0 +1,234 @@
+//! `MULTI` and `WATCH`.
+//!
+//! The proxy collects the commands of a transaction, and sends them as one job at `EXEC`. So a transaction needs no link of its own,
+//! and can be sent again if a node refuses it. Only `WATCH` ties a client to a link.
+
+use kv_core::slot::Slot;
+
+use super::job::{Finish, Route};
+use super::link::{Expect, Lane};
+use super::requests::{CROSS_SLOT, LARGE};
+use super::serve::{Asked, Later, Serve};
+use crate::freshness::Micros;
+use crate::pipeline::Access;
+use crate::plan::{Handling, Local};
+use crate::scripts::Sha;
+use crate::table::Command;
+use crate::view::View;
+use crate::wire;
+
+/// How long a user is taken to have the right to `MULTI` after a node has confirmed it.
+const TRUSTED: Micros = 1_000_000;
+
+/// The commands since `MULTI`.
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    pub has_failed: bool,
+    /// `MULTI` and the commands.
+    requests: Vec<u8>,
+    count: u32,
+    slot: Option<Slot>,
+    access: Access,
+    /// Whether a command may write keys that it does not name.
+    writes_any: bool,
+    runs_script: bool,
+    scripts: Vec<Sha>,
+}
+
+impl Transaction {
+    pub fn memory(&self) -> usize {
+        self.requests.len()
+            + self.access.keys.len() * size_of::<u64>()
+            + self.scripts.len() * size_of::<Sha>()
+    }
+
+    pub fn len(&self) -> u32 {
+        self.count
+    }
+}
+
+/// The keys that a client watches.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Watch {
+    slot: Option<Slot>,
+    /// The serial number of the link that watches them; 0 if they are on several links.
+    link: u64,
+}
+
+impl Serve<'_> {
+    pub fn multi(&mut self) -> Result<(), Later> {
+        if self.client.has(|extras| extras.transaction.is_some()) {
+            self.answer_with(&wire::error("ERR MULTI calls can not be nested"));
+        } else if self.client.profile.may_multi_until.get() > self.hub.now {
+            self.open_transaction();
+        } else {
+            // If a node refused the MULTI of a whole transaction, it would run the commands one by one.
+            self.alone()?;
+            let mut job =
+                self.job(&[wire::request(&[b"MULTI"]), wire::request(&[b"EXEC"])].concat(), Route::Any);
+            job.more().queued = Some(0);
+            job.more().profile = Some(self.client.profile.clone());
+            self.submit_finishing(job, Finish::Multi);
+        }
+        Ok(())
+    }
+
+    /// Takes the reply to an empty transaction, which shows whether the user may run one.
+    pub fn begin_transaction(&mut self, reply: &[u8]) {
+        let denial = reply.windows(7).position(|word| word == b"NOPERM ").and_then(|at| reply.get(at..));
+        match (denial, wire::error_text(reply)) {
+            (Some(denial), _) => self.refuse(denial.trim_ascii_end()),
+            (None, Some(error)) if error.starts_with(b"CLUSTERDOWN ") => self.refuse(error),
+            (None, error) => {
+                self.client.profile.may_multi_until.set(if error.is_none() {
+                    self.hub.now + TRUSTED
+                } else {
+                    0
+                });
+                self.open_transaction();
+            }
+        }
+    }
+
+    fn open_transaction(&mut self) {
+        let extras = self.client.extras();
+        let slot = extras.watch.and_then(|watch| watch.slot);
+        extras.transaction =
+            Some(Transaction { requests: wire::request(&[b"MULTI"]), slot, ..Transaction::default() });
+        self.answer(|reply| reply.ok());
+    }
+
+    /// Adds a request to the open transaction. Returns whether the request is dealt with.
+    pub fn queues(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> bool {
+        if !self.client.has(|extras| extras.transaction.is_some()) {
+            return false;
+        }
+        let is_one_shard = view.shards.len() == 1;
+        let objection = match command.handling {
+            Handling::Local(
+                Local::Multi | Local::Exec | Local::Discard | Local::Watch | Local::Quit | Local::Reset,
+            )
+            | Handling::Refuse(_) => return false,
+            Handling::Local(Local::Select)
+                if asked.args.integer(1) == Ok(self.client.profile.identity.db) =>
+            {
+                None
+            }
+            Handling::Local(Local::Ping | Local::Echo | Local::Unwatch | Local::Wait) => None,
+            Handling::Local(_) | Handling::Urgent(_) => {
+                Some("changes or reads the connection, which other clients of the proxy share")
+            }
+            Handling::Masters(_) | Handling::Nodes | Handling::Scan if !is_one_shard => {
+                Some("needs all shards")
+            }
+            _ => None,
+        };
+        match objection {
+            Some(why) => {
+                self.refuse(format!("ERR Command not allowed inside a transaction: '{}' {why}", command.name))
+            }
+            None => self.queue(view, command, asked),
+        }
+        true
+    }
+
+    fn queue(&mut self, view: &View, command: &Command, asked: Asked<'_>) {
+        let (keys, script) = (self.keys(command, asked.args), self.note_script(command, asked.args));
+        let Some(transaction) = &mut self.client.extras().transaction else { return };
+        let fits = keys.are_together
+            && keys.slot.zip(transaction.slot).is_none_or(|(this, earlier)| this == earlier);
+        if !fits && !view.is_one_server() {
+            return self.refuse(CROSS_SLOT);
+        }
+        transaction.slot = transaction.slot.or(keys.slot);
+        transaction.requests.extend_from_slice(asked.bytes);
+        transaction.count += 1;
+        transaction.access.writes |= keys.access.writes;
+        transaction.writes_any |= keys.access.writes && keys.access.keys.is_empty();
+        transaction.access.keys.extend(keys.access.keys);
+        transaction.runs_script |= command.handling == Handling::Script;
+        transaction.scripts.extend(script);
+        self.answer(|reply| reply.simple("QUEUED"));
+    }
+
+    pub fn exec(&mut self) -> Result<(), Later> {
+        let extras = self.client.extras();
+        let is_large =
+            extras.transaction.as_ref().is_some_and(|transaction| transaction.requests.len() > LARGE);
+        let on_own_link = is_large || extras.watch.is_some();
+        if on_own_link {
+            self.alone()?;
+        }
+        match self.client.extras().transaction.take() {
+            None => self.refuse("ERR EXEC without MULTI"),
+            Some(Transaction { has_failed: true, .. }) => {
+                self.unwatch();
+                self.refuse("EXECABORT Transaction discarded because of previous errors.");
+            }
+            Some(mut transaction) => {
+                transaction.requests.extend(wire::request(&[b"EXEC"]));
+                let mut job =
+                    self.job(&transaction.requests, transaction.slot.map_or(Route::Any, Route::Slot));
+                (job.traits.on_own_link, job.traits.runs_script) = (on_own_link, transaction.runs_script);
+                let more = job.more();
+                (more.queued, more.scripts) = (Some(transaction.count), transaction.scripts);
+                more.watched_on = self.client.extras().watch.take().map(|watch| watch.link);
+                more.preface = self.take_caching();
+                if transaction.writes_any {
+                    transaction.access.keys.clear();
+                }
+                self.submit(job, transaction.access);
+            }
+        }
+        Ok(())
+    }
+
+    pub fn discard(&mut self) {
+        if self.client.extras().transaction.take().is_none() {
+            return self.refuse("ERR DISCARD without MULTI");
+        }
+        self.unwatch();
+        self.answer(|reply| reply.ok());
+    }
+
+    pub fn watch(&mut self, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+        if self.client.has(|extras| extras.transaction.is_some()) {
+            self.answer_with(&wire::error("ERR WATCH inside MULTI is not allowed"));
+            return Ok(());
+        }
+        self.alone()?;
+        let keys = self.keys(command, asked.args);
+        let fits =
+            keys.are_together && self.client.extras().watch.is_none_or(|watch| watch.slot == keys.slot);
+        if fits || self.hub.view.is_one_server() {
+            let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
+            job.traits.on_own_link = true;
+            self.submit_finishing(job, Finish::Watch(keys.slot));
+        } else {
+            self.refuse(CROSS_SLOT);
+        }
+        Ok(())
+    }
+
+    /// Records that a node watches keys for the client.
+    pub fn note_watch(&mut self, slot: Option<Slot>) {
+        let extras = self.client.extras();
+        let watch = extras.watch.get_or_insert(Watch { slot, link: extras.last_link });
+        if watch.link != extras.last_link {
+            watch.link = 0;
+        }
+    }
+
+    pub fn unwatch(&mut self) {
+        let Some(extras) = self.client.extras.as_mut().filter(|extras| extras.watch.is_some()) else {
+            return;
+        };
+        extras.watch = None;
+        for key in extras.links.iter().filter(|key| key.lane == Lane::Own) {
+            let link = self.hub.links.find(key).and_then(|index| self.hub.links.writable(index));
+            if let Some(link) = link.filter(|link| link.is_ready) {
+                link.send(&wire::request(&[b"UNWATCH"]), Expect::Ignored, self.hub.now);
+            }
+        }
+    }
+}

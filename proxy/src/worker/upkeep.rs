@@ -1,0 +1,171 @@
+//! The periodic work of a worker: trying again, giving up on silent nodes, and freeing what nobody uses.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use foldhash::HashSet;
+
+use super::client::Phase;
+use super::link::{Lane, Link};
+use super::{CHECK, RETRY, Worker};
+use crate::freshness::Micros;
+use crate::shared::micros;
+
+const SECOND: Micros = 1_000_000;
+
+/// After this silence with open requests, the watcher looks for a new master.
+const SUSPECT: Micros = 200_000;
+
+/// After this silence a link is given up, if its node does not answer the watcher either and is not the master any more.
+const ABANDON: Micros = 300_000;
+
+/// How long a link stays that no client needs.
+const UNUSED: Micros = 30 * SECOND;
+
+/// How long a client may take for its handshake, and for closing its end of the connection.
+const HANDSHAKE: Micros = 10 * SECOND;
+const LEAVING: Micros = 2 * SECOND;
+
+/// Each second the counts of hot keys lose one part in this many. So a count is this many times the requests per second.
+pub(super) const KEYS_REMEMBERED_SECONDS: u64 = 10;
+
+/// How many spare buffers are kept beyond a second.
+const SPARE: usize = 64;
+
+/// When each kind of work is due.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    retry: Micros,
+    check: Micros,
+    sweep: Micros,
+}
+
+fn is_due(timer: &mut Micros, now: Micros, period: Micros) -> bool {
+    let is_due = now >= *timer;
+    if is_due {
+        *timer = now + period;
+    }
+    is_due
+}
+
+impl Worker {
+    #[inline]
+    pub(super) fn keep_up(&mut self) {
+        let now = self.hub.now;
+        if !self.hub.parked.is_empty() && is_due(&mut self.timers.retry, now, micros(RETRY)) {
+            self.hub.wake_parked(&mut self.clients);
+        }
+        if is_due(&mut self.timers.check, now, micros(CHECK)) {
+            self.check_links();
+        }
+        if is_due(&mut self.timers.sweep, now, SECOND) {
+            self.sweep_clients();
+            self.sweep_links();
+            self.hub.spare.truncate(SPARE);
+            self.hub.found.clear();
+            self.hub.stats.reduce_keys(|count| count - count.div_ceil(KEYS_REMEMBERED_SECONDS));
+        }
+    }
+
+    /// Gives up the links whose nodes are silent.
+    fn check_links(&mut self) {
+        let (hub, mut silent) = (&self.hub, Vec::new());
+        for (index, link) in &hub.links.all {
+            let silence = hub.now.saturating_sub(link.heard);
+            let is_expected = !link.is_idle() && !link.is_blocked();
+            if silence < SUSPECT || link.socket.is_readable() {
+                continue;
+            }
+            let is_replaced = !link.node.answers.load(Relaxed) && !hub.view.is_master(&link.node);
+            // A replica's reads can go to the master at no risk.
+            let is_slow_replica = link.key.lane == Lane::Replica
+                && is_expected
+                && silence > SECOND
+                && link.node.weight.load(Relaxed) == 0;
+            if is_expected {
+                hub.alarm();
+            }
+            let is_needed = !link.is_idle() || link.key.lane == Lane::Listener;
+            if (is_replaced && is_needed && silence > ABANDON)
+                || is_slow_replica
+                || (is_expected && silence > hub.max_wait)
+            {
+                silent.push((index, silence));
+            }
+        }
+        for (index, silence) in silent {
+            self.fail_link(index, &format!("the node has not answered for {} ms", silence / 1000));
+        }
+    }
+
+    fn sweep_clients(&mut self) {
+        let (now, requires_tls) = (self.hub.now, self.hub.requires_tls());
+        let is_over = |client: &super::client::Client| match client.phase {
+            Phase::Leaving => now.saturating_sub(client.active) > LEAVING,
+            _ if client.socket.is_handshaking() => now.saturating_sub(client.connected) > HANDSHAKE,
+            phase => requires_tls && client.socket.is_plain() && phase == Phase::Open,
+        };
+        let over: Vec<_> = self
+            .clients
+            .iter()
+            .filter(|(_, client)| is_over(client))
+            .map(|(_, client)| (client.me, client.phase))
+            .collect();
+        for (client, phase) in over {
+            let is_plain = self.clients.get(client.key).is_some_and(|client| client.socket.is_plain());
+            match phase == Phase::Open && is_plain {
+                true => self.wake(client, |serve| serve.client.reach(Phase::Closing)),
+                false => self.close(client),
+            }
+        }
+    }
+
+    fn sweep_links(&mut self) {
+        let hub = &self.hub;
+        let profiles: HashSet<u64> = hub.profiles.in_use().collect();
+        let nodes: HashSet<u64> = hub.view.nodes().map(|node| node.id).collect();
+        let is_needed = |link: &Link| match link.client.and_then(|client| self.clients.get(client.key)) {
+            Some(client) => client.has(|extras| {
+                extras.watch.is_some() || extras.tracking.is_some() || extras.listening.is_active()
+            }),
+            None => link.key.lane == Lane::Login || profiles.contains(&link.key.owner),
+        };
+        let is_unused = |link: &Link| {
+            link.is_idle()
+                && hub.now.saturating_sub(link.heard) > UNUSED
+                && !(nodes.contains(&link.node.id) && is_needed(link))
+        };
+        let unused: Vec<_> = hub
+            .links
+            .all
+            .iter()
+            .filter(|(_, link)| is_unused(link))
+            .map(|(_, link)| (link.key, link.client))
+            .collect();
+        for (key, client) in unused {
+            self.hub.links.close(&key);
+            if let Some(client) = client {
+                self.wake(client, |serve| serve.on_link_lost(key, true));
+            }
+        }
+        let linked: HashSet<u64> = self.hub.links.all.iter().map(|(_, link)| link.key.owner).collect();
+        self.hub.profiles.forget_unused(|id| linked.contains(&id));
+        self.hub.links.forget_failures(self.hub.now.saturating_sub(SECOND));
+    }
+
+    /// Closes the clients that hold most, until all fit into `maxMemory`.
+    #[inline]
+    pub(super) fn limit_memory(&mut self) {
+        while self.hub.memory > self.hub.most_memory {
+            let Some((_, largest)) = self.clients.iter().max_by_key(|(_, client)| client.charged) else {
+                return;
+            };
+            let peer = largest.socket.tcp.peer_addr().map(|peer| peer.to_string()).unwrap_or_default();
+            tracing::warn!(
+                "Closing client {peer}: it holds {} bytes, and all clients together more than maxMemory",
+                largest.charged
+            );
+            self.hub.stats.evicted_clients += 1;
+            self.close(largest.me);
+        }
+    }
+}

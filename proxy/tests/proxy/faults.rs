@@ -1,0 +1,138 @@
+//! Masters that die, freeze and give slots away while requests are on their way.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use rustix::process::Signal;
+
+use crate::support::{Client, Proxy, Server, key_of, until};
+
+#[test]
+fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
+    let master = Server::start("");
+    let replica = Server::replica_of(master.port);
+    let proxy = Proxy::start(&master, "maxWait: 1m");
+    let (mut client, mut reader, mut worker, mut subscriber) =
+        (proxy.client(), proxy.client(), proxy.client(), proxy.client());
+    client.expect("SET n 1\nEVAL \"return 1\" 0\nWAIT 1 0", "OK, 1, 1");
+    subscriber.expect("SUBSCRIBE news", "[subscribe news 1]");
+    worker.send("BLPOP jobs 0");
+    reader.send("XREAD BLOCK 0 STREAMS events 0");
+    master.until_info("blocked_clients:2");
+
+    master.process.signal(Signal::STOP);
+    let sent = || proxy.metric("node_requests_total", &[&format!(":{}\"", master.port)]).unwrap();
+    let before = sent();
+    client.send("GET n\nINCR n\nGET n");
+    until("the requests have left", || sent() == before + 3.0);
+    master.process.signal(Signal::KILL);
+    proxy.until_readiness("a shard has no master");
+    client.send("INCR n\nEVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0\nXADD events 1-1 f v");
+    replica.client().expect("REPLICAOF NO ONE", "OK");
+
+    assert_eq!(client.next(), "1");
+    assert!(client.next().starts_with("-UNCERTAIN "));
+    assert_eq!([client.next(), client.next(), client.next(), client.next()], ["1", "2", "1", "1-1"]);
+    assert_eq!(reader.next(), "[[events [[1-1 [f v]]]]]");
+    assert_eq!(worker.next(), "closed", "as when a single server dies");
+    until("the subscriber is back", || client.ask("PUBLISH news hi") == "1");
+    assert_eq!(subscriber.next(), "[message news hi]");
+    assert_eq!(proxy.metric("errors_total", &["uncertain"]), Some(2.0));
+}
+
+#[test]
+fn no_request_fails_or_changes_its_order_while_slots_move() {
+    let cluster = Server::cluster(2);
+    let proxy = Proxy::start(&cluster[0], "maxWait: 1m");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let (mut client, mut round) = (proxy.client(), 0);
+            while !is_over.load(Relaxed) {
+                let (once, twice) = (2 * round + 1, 2 * round + 2);
+                let commands =
+                    "INCR {a}1\nINCR {a}2\nINCR b\nGET {a}1\nINCR {a}2\nMULTI\nINCR {a}1\nEXEC\nINCR b";
+                client.expect(
+                    commands,
+                    &format!("{once}, {once}, {once}, {once}, {twice}, OK, QUEUED, [{twice}], {twice}"),
+                );
+                round += 1;
+            }
+        });
+        let progress = || {
+            let count = || proxy.metric("requests_total", &["exec"]).unwrap_or(0.0);
+            let before = count();
+            until("the load goes on", || load.is_finished() || count() >= before + 3.0);
+        };
+        let slot = kv_core::slot::key_slot(b"a");
+        for (from, to) in [(&cluster[1], &cluster[0]), (&cluster[0], &cluster[1])] {
+            let (mut giver, mut taker) = (from.client(), to.client());
+            let (giver_id, taker_id) = (giver.ask("CLUSTER MYID"), taker.ask("CLUSTER MYID"));
+            progress();
+            taker.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {giver_id}"), "OK");
+            giver.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {taker_id}"), "OK");
+            for key in ["{a}1", "{a}2"] {
+                giver.expect(&format!("MIGRATE 127.0.0.1 {} {key} 0 60000", to.port), "OK");
+                progress();
+            }
+            for node in [&mut taker, &mut giver] {
+                node.expect(&format!("CLUSTER SETSLOT {slot} NODE {taker_id}"), "OK");
+            }
+            until("the giver knows the taker's new epoch", || {
+                giver.ask("CLUSTER SLOTS") == taker.ask("CLUSTER SLOTS")
+            });
+            progress();
+        }
+        is_over.store(true, Relaxed);
+    });
+    assert!(proxy.metric("retries_total", &[]).unwrap() > 0.0);
+}
+
+#[test]
+fn a_shard_that_stands_still_fills_sockets_and_not_the_proxy() {
+    let cluster = Server::cluster(2);
+    let proxy = Proxy::start(&cluster[0], "maxWait: 1h\nmaxMemory: 32Mi");
+    let (mut healthy, [stuck, other]) = (proxy.client(), [1, 0].map(|shard| key_of(shard, 2)));
+    healthy.expect(&format!("MSET {stuck} 1 {other} 1"), "OK");
+    cluster[1].process.signal(Signal::STOP);
+    // The clients offer more than ten times what the proxy may hold.
+    let pipeline = format!("SET {stuck} {}\r\n", "x".repeat(1000)).repeat(2000);
+    let flood = |_| {
+        let mut socket = Client::socket(proxy.port);
+        socket.set_nonblocking(true).unwrap();
+        let _ = socket.write(pipeline.as_bytes());
+        socket
+    };
+    let clients: Vec<_> = (0..200).map(flood).collect();
+    until("all clients wait", || healthy.ask("CLIENT LIST").matches("cmd=set").count() == clients.len());
+    assert!(proxy.metric("client_memory_bytes", &[]).unwrap() > 8e6, "the flood has reached the proxy");
+    healthy.expect(&vec![format!("GET {other}"); 100].join("\n"), &["1"; 100].join(", "));
+    assert_eq!(proxy.metric("evicted_clients_total", &[]), Some(0.0));
+    assert_eq!(proxy.metric("connected_clients", &[]), Some(clients.len() as f64 + 1.0));
+}
+
+#[test]
+fn a_client_that_reads_no_replies_is_closed_at_the_limit() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "maxMemory: 16Mi");
+    let (mut greedy, mut other) = (proxy.client(), proxy.client());
+    other.expect(&format!("SET large {}", "x".repeat(1 << 20)), "OK");
+    greedy.send(&["GET large"; 100].join("\n"));
+    until("the client is closed", || proxy.metric("evicted_clients_total", &[]) == Some(1.0));
+    other.expect("STRLEN large", "1048576");
+}
+
+#[test]
+fn a_request_waits_no_longer_than_the_bound() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "maxWait: 2s");
+    let mut client = proxy.client();
+    client.expect("SET a 1", "OK");
+    server.process.signal(Signal::STOP);
+    client.send("INCR a\nGET a");
+    assert!(client.next().starts_with("-UNCERTAIN "));
+    assert!(client.next().starts_with("-CLUSTERDOWN this request has not run"));
+    server.process.signal(Signal::CONT);
+    client.expect("SET a 5\nPING", "OK, PONG");
+    client.expect_part("PROXY SLOWLOG", " incr a ");
+}

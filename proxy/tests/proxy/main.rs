@@ -1,0 +1,13 @@
+//! The program `kv-proxy` in front of real servers: Debian's Redis as a cluster, and as a master with replicas.
+//! `e2e/tests/local_proxy.rs` has it in front of a KvCluster.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+mod caching;
+mod commands;
+mod faults;
+mod logins;
+mod messages;
+mod process;
+mod reads;
+mod support;
+mod transactions;

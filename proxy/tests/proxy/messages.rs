@@ -1,0 +1,46 @@
+//! Subscriptions and `MONITOR`, over all shards and through lost links.
+
+use crate::support::{Proxy, Server, key_of, until};
+
+#[test]
+fn a_subscriber_gets_each_message_and_each_notification_once() {
+    let cluster = Server::cluster(3);
+    let proxy = Proxy::start(&cluster[0], "");
+    let (mut subscriber, mut other) = (proxy.client(), proxy.client());
+    other.expect("CONFIG SET notify-keyspace-events E$", "OK");
+    subscriber.expect("PSUBSCRIBE *\nSSUBSCRIBE c\nPING", "[psubscribe * 1], [ssubscribe c 1], [pong ]");
+    subscriber.expect_part("GET a", "only (P|S)SUBSCRIBE");
+    for shard in 0..3 {
+        cluster[usize::from(shard)].client().ask(&format!("PUBLISH news {shard}"));
+        assert_eq!(subscriber.next(), format!("[pmessage * news {shard}]"));
+        other.expect(&format!("SET {} 1", key_of(shard, 3)), "OK");
+        assert_eq!(subscriber.next(), format!("[pmessage * __keyevent@0__:set {}]", key_of(shard, 3)));
+    }
+    other.expect("SPUBLISH c hi\nPUBSUB SHARDNUMSUB c", "1, [c 1]");
+    assert_eq!(subscriber.next(), "[smessage c hi]");
+    subscriber.expect(
+        "PUNSUBSCRIBE\nSUNSUBSCRIBE\nUNSUBSCRIBE\nGET nothing",
+        "[punsubscribe * 0], [sunsubscribe c 0], [unsubscribe nil 0], nil",
+    );
+
+    let mut monitor = proxy.client();
+    monitor.expect("MONITOR", "OK");
+    for shard in 0..3 {
+        other.ask(&format!("STRLEN {}", key_of(shard, 3)));
+        until("the command shows", || {
+            monitor.next().contains(&format!("\"STRLEN\" \"{}\"", key_of(shard, 3)))
+        });
+    }
+}
+
+#[test]
+fn subscriptions_return_after_their_link_was_lost() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "");
+    let (mut subscriber, mut other) = (proxy.client(), proxy.client());
+    subscriber.ask("HELLO 3");
+    subscriber.expect("SUBSCRIBE a\nSET k 1\nSUBSCRIBE b", ">[subscribe a 1], OK, >[subscribe b 2]");
+    server.client().expect("CLIENT KILL TYPE pubsub", "1");
+    until("the subscriber is back", || other.ask("PUBLISH b hi") == "1");
+    assert_eq!(subscriber.next(), ">[message b hi]");
+}

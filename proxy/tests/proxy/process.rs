@@ -1,0 +1,88 @@
+//! The proxy as a process: its end, its limits, its certificates, and what it tells of itself.
+
+use std::sync::Arc;
+
+use rustix::process::Signal;
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
+
+use crate::support::{Client, Proxy, Server, free_port, until};
+
+#[test]
+fn sigterm_lets_open_requests_and_transactions_finish() {
+    let server = Server::start("");
+    let mut proxy = Proxy::start(&server, "drainTimeout: 10m");
+    let [mut idle, mut slow, mut inside, mut blocked] = [(); 4].map(|()| proxy.client());
+    idle.expect("PING", "PONG");
+    inside.expect("MULTI\nINCR a", "OK, QUEUED");
+    blocked.send("BLPOP jobs 0");
+    server.until_info("blocked_clients:1");
+    server.client().expect("CLIENT PAUSE 600000 WRITE", "OK");
+    slow.send("INCR b");
+    server.until_info("blocked_clients:2");
+
+    proxy.process.signal(Signal::TERM);
+    assert_eq!([idle.next(), blocked.next()], ["closed", "closed"]);
+    assert_eq!(proxy.http("/readyz"), "the proxy was asked to end\n");
+    assert!(std::net::TcpStream::connect(("127.0.0.1", proxy.port)).is_err());
+    server.client().expect("CLIENT UNPAUSE", "OK");
+    assert_eq!([slow.next(), slow.next()], ["1", "closed"]);
+    inside.expect("INCR a\nEXEC", "QUEUED, [1 2]");
+    assert_eq!(inside.next(), "closed");
+    drop((idle, slow, inside, blocked));
+    assert!(proxy.process.0.wait().unwrap().success());
+}
+
+#[test]
+fn clients_beyond_the_limit_are_told_so_and_hot_keys_are_shown() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "maxClients: 1");
+    let mut client = proxy.client();
+    client.ask(&"GET hot\n".repeat(5000));
+    assert_eq!(proxy.client().next(), "-ERR max number of clients reached");
+    client.expect_part("PROXY HOTKEYS 1", "[hot ");
+    assert_eq!(proxy.metric("requests_total", &["\"get\""]), Some(5000.0));
+    assert!(proxy.metric("request_duration_seconds_bucket", &["+Inf"]).unwrap() >= 5000.0);
+}
+
+/// A new certificate for 127.0.0.1 in `NAME.crt` and `NAME.key`, and the trust in it.
+fn certificate(path: &str) -> Arc<ClientConfig> {
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
+    std::fs::write(format!("{path}.key"), made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(format!("{path}.crt"), made.cert.pem()).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    let builder = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
+    builder
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth()
+        .into()
+}
+
+#[test]
+fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let [node, own] = ["node", "own"].map(|name| folder.path().join(name).display().to_string());
+    let (_, trust, port) = (certificate(&node), certificate(&own), free_port());
+    let _server = Server::start(&format!(
+        "--tls-port {port} --tls-cert-file {node}.crt --tls-key-file {node}.key --tls-auth-clients no"
+    ));
+    let settings =
+        |ca: &str| format!("tls: {{certFile: {own}.crt, keyFile: {own}.key}}\nnodeTls: {{caFile: {ca}.crt}}");
+    Proxy::launch(&[port], &settings(&own))
+        .until_readiness(&format!("127.0.0.1:{port}: invalid peer certificate"));
+    let proxy = Proxy::launch(&[port], &settings(&node));
+    let connect = |trust: &Arc<ClientConfig>| {
+        let session = ClientConnection::new(Arc::clone(trust), "127.0.0.1".try_into().unwrap()).unwrap();
+        Client::over(StreamOwned::new(session, Client::socket(proxy.port)))
+    };
+    let (mut client, value) = (connect(&trust), "x".repeat(5 << 20));
+    client.expect(&format!("SET large {value}"), "OK");
+    assert!(client.ask("GET large") == value);
+    proxy.client().expect("PING", "-ERR this port takes only TLS");
+
+    let renewed = certificate(&own);
+    until("the new certificate is served", || connect(&renewed).ask("PING") == "PONG");
+    client.expect("STRLEN large", "5242880");
+}

@@ -1,0 +1,83 @@
+//! Reads at replicas: by weight, never too old, and with the writes of the client.
+
+use std::time::{Duration, Instant};
+
+use crate::support::{Client, Proxy, Relay, Server, until};
+
+/// Waits until a replica has this reason for its weight, and returns the weight.
+fn weight(proxy: &Proxy, replica: &Server, reason: &str) -> f64 {
+    let mut weight = None;
+    until(reason, || {
+        weight = proxy.metric("replica_weight", &[&format!(":{}\"", replica.port), reason]);
+        weight.is_some()
+    });
+    weight.unwrap()
+}
+
+fn reads(proxy: &Proxy, server: &Server) -> f64 {
+    proxy.metric("node_reads_total", &[&format!(":{}\"", server.port)]).unwrap()
+}
+
+fn until_it_answers(proxy: &Proxy, client: &mut Client, replica: &Server) {
+    let before = reads(proxy, replica);
+    until("the replica answers reads", || client.ask("GET calm") == "nil" && reads(proxy, replica) > before);
+}
+
+#[test]
+fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
+    const MAX_STALENESS: Duration = Duration::from_secs(1);
+    let held_for = std::env::var("KV_HELD_SECONDS").map_or(2, |seconds| seconds.parse().unwrap());
+    let master = Server::start("");
+    let relay = Relay::to(master.port);
+    let (good, held) = (Server::replica_of(master.port), Server::replica_of(relay.port));
+    let proxy = Proxy::start(&master, "reads: {from: Replicas, maxStaleness: 1s}");
+    let (mut client, mut pooled, mut outside) = (proxy.client(), proxy.client(), master.client());
+    outside.expect("SET theirs 0\nSET own 0", "OK, OK");
+    client.expect("WAIT 2 0", "2");
+    until_it_answers(&proxy, &mut client, &good);
+    until_it_answers(&proxy, &mut client, &held);
+
+    relay.hold(true);
+    // When each value of the key was replaced.
+    let (since, mut replaced, mut oldest) = (Instant::now(), Vec::new(), Duration::ZERO);
+    while since.elapsed() < MAX_STALENESS * held_for {
+        let next = replaced.len() + 1;
+        outside.expect(&format!("SET theirs {next}"), "OK");
+        replaced.push(Instant::now());
+        client.expect(&format!("GET own\nSET own {next}\nGET own"), &format!("{}, OK, {next}", next - 1));
+        pooled.expect("GET own", &next.to_string());
+        let asked = Instant::now();
+        let seen: usize = client.ask("GET theirs").parse().unwrap();
+        oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| asked.duration_since(*at)));
+    }
+    println!("{} rounds; the oldest read was {oldest:?} behind", replaced.len());
+    assert!(oldest <= MAX_STALENESS, "{oldest:?}");
+    assert_eq!(weight(&proxy, &held, "Stale"), 0.0);
+    client.expect_part("PROXY INFO", "weight=0,reason=Stale");
+    assert_ne!(client.ask("SET own 0\nWAIT 2 300"), "OK, 2");
+    client.expect("WAIT 1 0", "1");
+
+    relay.hold(false);
+    assert_eq!(weight(&proxy, &held, "Recovering"), 0.0);
+    assert_eq!(weight(&proxy, &held, "InSync"), 1.0);
+    until_it_answers(&proxy, &mut client, &held);
+    drop((good, held));
+    client.expect(&["GET own"; 20].join("\n"), &["0"; 20].join(", "));
+}
+
+#[test]
+fn the_nearest_replica_answers() {
+    let master = Server::start("");
+    let (near, far) = (Server::replica_of(master.port), Server::replica_of(master.port));
+    let settings = format!(
+        "reads: {{from: Nearest, maxStaleness: 1h}}\nzone: a\nzones: {{'127.0.0.1:{}': a}}",
+        near.port
+    );
+    let proxy = Proxy::start(&master, &settings);
+    let mut client = proxy.client();
+    weight(&proxy, &far, "InSync");
+    until_it_answers(&proxy, &mut client, &near);
+    let before = [&master, &far].map(|server| reads(&proxy, server));
+    client.ask(&["GET calm"; 50].join("\n"));
+    assert_eq!([&master, &far].map(|server| reads(&proxy, server)), before);
+}

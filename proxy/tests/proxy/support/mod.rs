@@ -1,0 +1,195 @@
+//! Servers, proxies and clients for the tests. Each process ends with its value.
+
+mod client;
+mod relay;
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+pub use client::Client;
+pub use relay::Relay;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+/// How long a test waits for any event.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Waits until something holds.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < PATIENCE, "waited in vain until {what}");
+        std::thread::sleep(Duration::from_millis(10)); // the pace of polling
+    }
+}
+
+pub struct Process(pub Child);
+
+impl Process {
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A redis-server.
+pub struct Server {
+    pub process: Process,
+    pub port: u16,
+    bus_port: u16,
+    _folder: TempDir,
+}
+
+/// A free port below those that the system gives to outgoing connections.
+pub fn free_port() -> u16 {
+    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    std::iter::repeat_with(|| fastrand::u16(2000..6000)).find(is_free).unwrap()
+}
+
+impl Server {
+    /// A server with these directives, separated by spaces.
+    pub fn start(directives: &str) -> Self {
+        for _ in 0..10 {
+            let (folder, port, bus_port) = (TempDir::new().unwrap(), free_port(), free_port());
+            let common = format!(
+                "--bind 127.0.0.1 --port {port} --cluster-port {bus_port} --repl-diskless-sync-delay 0"
+            );
+            let mut command = Command::new("redis-server");
+            command.args(["--save", ""]).args(common.split(' ')).args(directives.split_whitespace());
+            let child = command.current_dir(&folder).arg("--logfile").arg("log").spawn();
+            let mut process = Process(child.expect("redis-server; `make tools` installs it"));
+            let is_up = || {
+                std::fs::read_to_string(folder.path().join("log"))
+                    .is_ok_and(|log| log.contains("Ready to accept"))
+            };
+            until("the server has started or failed", || is_up() || process.0.try_wait().unwrap().is_some());
+            if is_up() {
+                return Self { process, port, bus_port, _folder: folder };
+            }
+        }
+        panic!("redis-server does not start with {directives}");
+    }
+
+    /// A replica of the server at this port, once it has the data.
+    pub fn replica_of(port: u16) -> Self {
+        let replica = Self::start(&format!("--replicaof 127.0.0.1 {port}"));
+        until("the replica follows", || {
+            replica.client().ask("INFO replication").contains("master_link_status:up")
+        });
+        replica
+    }
+
+    /// The masters of a Redis Cluster, with equal shares of the slots.
+    pub fn cluster(count: u16) -> Vec<Self> {
+        let directives = "--cluster-enabled yes --cluster-require-full-coverage no";
+        let servers: Vec<_> = (0..count).map(|_| Self::start(directives)).collect();
+        for (index, server) in (0..).zip(&servers) {
+            let range = kv_core::slot::even_share(index, count).ranges()[0];
+            let mut client = server.client();
+            client.expect(&format!("CLUSTER ADDSLOTSRANGE {} {}", range.first, range.last), "OK");
+            client.expect(&format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1), "OK");
+        }
+        for (index, server) in servers.iter().enumerate() {
+            for other in &servers[..index] {
+                server
+                    .client()
+                    .expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", other.port, other.bus_port), "OK");
+            }
+        }
+        for server in &servers {
+            until("the cluster has formed", || {
+                let info = server.client().ask("CLUSTER INFO");
+                info.contains("cluster_state:ok") && info.contains("cluster_slots_ok:16384")
+            });
+        }
+        servers
+    }
+
+    pub fn client(&self) -> Client {
+        Client::connect(self.port)
+    }
+
+    /// Waits until a field of `INFO` has a value.
+    pub fn until_info(&self, line: &str) {
+        until(line, || self.client().ask("INFO everything").lines().any(|found| found.starts_with(line)));
+    }
+}
+
+/// A kv-proxy.
+pub struct Proxy {
+    pub process: Process,
+    pub port: u16,
+    health_port: u16,
+    _folder: TempDir,
+}
+
+impl Proxy {
+    /// A proxy in front of the servers at these ports, with further settings in YAML. It may not be ready.
+    pub fn launch(ports: &[u16], settings: &str) -> Self {
+        let folder = TempDir::new().unwrap();
+        std::fs::write(folder.path().join("proxy.yaml"), settings).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv-proxy"));
+        command.args("--config proxy.yaml --listen 127.0.0.1:0 --health-listen 127.0.0.1:0".split(' '));
+        command.args(ports.iter().map(|port| format!("127.0.0.1:{port}"))).env_remove("KV_PASSWORD");
+        let mut process = Process(command.current_dir(&folder).stderr(Stdio::piped()).spawn().unwrap());
+        let mut log = BufReader::new(process.0.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let mut port_after = |words: &str| -> u16 {
+            let line = log.by_ref().inspect(|line| eprintln!("{line}")).find(|line| line.contains(words));
+            line.expect("the proxy starts").rsplit(':').next().unwrap().parse().unwrap()
+        };
+        let (health_port, port) = (port_after("Health and metrics are at"), port_after("Clients connect to"));
+        std::thread::spawn(move || log.for_each(|line| eprintln!("{line}")));
+        Self { process, port, health_port, _folder: folder }
+    }
+
+    /// A proxy that is ready.
+    pub fn start(server: &Server, settings: &str) -> Self {
+        let proxy = Self::launch(&[server.port], settings);
+        proxy.until_readiness("ok");
+        proxy
+    }
+
+    pub fn until_readiness(&self, start: &str) {
+        until(&format!("/readyz says {start}"), || self.http("/readyz").starts_with(start));
+    }
+
+    pub fn client(&self) -> Client {
+        Client::connect(self.port)
+    }
+
+    /// The body of a page of the health port.
+    pub fn http(&self, path: &str) -> String {
+        let (mut stream, mut text) =
+            (TcpStream::connect(("127.0.0.1", self.health_port)).unwrap(), String::new());
+        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+        stream.read_to_string(&mut text).unwrap();
+        text.split_once("\r\n\r\n").unwrap().1.to_owned()
+    }
+
+    /// The value of the series of `kv_proxy_NAME` whose labels contain all of these texts.
+    pub fn metric(&self, name: &str, labels: &[&str]) -> Option<f64> {
+        let page = self.http("/metrics");
+        let mut lines = page.lines().filter_map(|line| line.strip_prefix("kv_proxy_")?.strip_prefix(name));
+        let line = lines
+            .find(|rest| rest.starts_with(['{', ' ']) && labels.iter().all(|label| rest.contains(label)))?;
+        line.rsplit(' ').next()?.parse().ok()
+    }
+}
+
+/// A key of the shard with this index, among `count` shards with equal shares.
+pub fn key_of(shard: u16, count: u16) -> String {
+    let slots = kv_core::slot::even_share(shard, count);
+    (0..)
+        .map(|n| format!("key{n}"))
+        .find(|key| slots.contains(kv_core::slot::key_slot(key.as_bytes())))
+        .unwrap()
+}
