@@ -79,13 +79,12 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
     if !changes {
         return Ok(());
     }
-    ctx.effects.changed(1);
     // All times before 1970 count as the first millisecond, because 0 means never.
     let time = u64::try_from(time).unwrap_or(0).max(1);
     if time <= ctx.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore {
-        ctx.keyspace.delete(at, key, ctx.keyspace.lazily().expire);
-        ctx.effects.replicate(&[b"DEL", key]);
+        ctx.keyspace.expire_now(at, key);
     } else {
+        ctx.effects.changed(1);
         ctx.keyspace.set_expire(at, key, time);
         ctx.effects.replicate(&[b"PEXPIREAT", key, itoa::Buffer::new().format(time).as_bytes()]);
     }

@@ -276,7 +276,7 @@ fn getex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     reply_string(ctx, key)?;
     match (ttl, time) {
         (_, Some(time)) if time <= at.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore => {
-            delete(ctx, key)
+            ctx.keyspace.expire_now(at, key);
         }
         (_, Some(time)) => {
             ctx.keyspace.set_expire(at, key, time);

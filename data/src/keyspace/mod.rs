@@ -279,6 +279,15 @@ impl Keyspace {
         }
     }
 
+    /// Removes `key` as expired, because it was given a time in the past.
+    pub fn expire_now(&mut self, at: At, key: &[u8]) {
+        if let Some((address, place)) = self.place(at, key) {
+            // For watchers this is a write: the key had not expired by itself.
+            self.watches.mark(at.db, key, Change::Written);
+            self.remove_expired(at.db, address, place, key);
+        }
+    }
+
     fn remove_expired(&mut self, db: usize, address: Address, place: Place, key: &[u8]) {
         let removed = self.writable(db).and_then(|(db, seen)| db.remove(seen, address, place));
         if let Some(gone) = removed {

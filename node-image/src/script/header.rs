@@ -23,6 +23,12 @@ bitflags! {
 }
 
 impl ScriptFlags {
+    /// The flags in the first line of a script; `None` if it has no such line, or a wrong one.
+    #[must_use]
+    pub fn of(text: &[u8]) -> Option<Self> {
+        of_script(text).ok()?.1
+    }
+
     const NAMES: [(&str, Self); 5] = [
         ("no-writes", Self::NO_WRITES),
         ("allow-oom", Self::ALLOW_OOM),

@@ -199,6 +199,14 @@ const LATER: &[&str] = &[
     "    <id> <ip:port@bus-port[,hostname]> <flags> <master> <pings> <pongs> <epoch> <link> <slot> ...",
     "GETSLOTMIGRATIONS",
     "    Get information about ongoing and recently finished slot imports and exports.",
+    // These are worded differently here.
+    "CAPA <capability> [<capability> ...]",
+    "    Say what the client is able to do. With REDIRECT it is sent to the master, and not closed.",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
+    "    Have the server tell when keys change that the client may have cached.",
+    "    Describe the tracking of keys for this connection.",
+    "    Track the keys of the next command (OPTIN), or leave them out (OPTOUT).",
+    "    Return the ID of the client that gets the invalidations of this one.",
 ];
 
 #[test]

@@ -92,10 +92,6 @@ const COMMANDS: &str = "
     XDEL x 1-1
     XSETID x 5-5
     XGROUP DESTROY x group
-    SET e 1
-    EXPIRE e -1
-    SET e 1
-    PEXPIREAT e 1
     MULTI
     SET t 1
     DEL t
@@ -169,6 +165,11 @@ fn keys_that_expire_or_are_evicted_are_told() {
     let [mut listener, mut client] = listen(&node, "Exe");
     client.run("SET short 1 PX 1");
     assert!(listener.read().contains(r#""__keyevent@0__:expired" "short""#));
+    for past in ["EXPIRE past -1", "GETEX past PXAT 1"] {
+        client.run("SET past 1");
+        client.run(past);
+        assert!(listener.read().contains(r#""__keyevent@0__:expired" "past""#), "as in Valkey 9");
+    }
     client.run("SET evicted 1");
     client.run("CONFIG SET maxmemory 1");
     assert!(listener.read().contains(r#""__keyevent@0__:evicted" "evicted""#));

@@ -178,3 +178,16 @@ fn a_library_keeps_what_it_knows_and_harms_nobody() {
     assert!(error.contains("only be called on FUNCTION LOAD"), "{error}");
     assert_eq!(count().unwrap(), 3);
 }
+
+#[test]
+fn a_script_that_declares_no_writes_runs_while_writes_are_paused() {
+    use crate::support::wire::Wire;
+    let node = Process::node(&[]);
+    let mut client = Wire::connect(&node);
+    let script = ["EVAL", "#!lua flags=no-writes\nreturn 7", "0"];
+    assert_eq!(client.run("CLIENT PAUSE 600000 WRITE"), "+OK");
+    client.send(&script);
+    assert_eq!([client.read(), client.run("MULTI")], [":7", "+OK"]);
+    client.send(&script);
+    assert_eq!([client.read(), client.run("EXEC")], ["+QUEUED", "*[:7]"]);
+}

@@ -256,7 +256,7 @@ impl Peer {
 
 /// What is left to chance, or known to differ. In Redis LTRIM is a change for those who watch even if it trims nothing, and
 /// 7.0 looks for the key before it reads what BITCOUNT and BITPOS are asked.
-const LEFT_OUT: [&str; 13] = [
+const LEFT_OUT: [&str; 19] = [
     "LTRIM",
     "BITCOUNT",
     "BITPOS",
@@ -270,6 +270,13 @@ const LEFT_OUT: [&str; 13] = [
     "OBJECT",
     "ZRANK",
     "ZREVRANK",
+    // Redis 7.0 has no fields that expire.
+    "HEXPIREAT",
+    "HPEXPIREAT",
+    "HSETEX",
+    "HGETEX",
+    "HPERSIST",
+    "HPEXPIRETIME",
 ];
 
 fn name_of(command: &[Vec<u8>]) -> String {

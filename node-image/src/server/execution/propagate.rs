@@ -46,7 +46,7 @@ impl Server {
         for (db, key) in self.keyspace.take_expired() {
             self.stats.expired += 1;
             self.stats.dirty += 1;
-            self.replicate(db, &[b"DEL", &key]);
+            self.replicate_removal(db, &key, self.tunables.lazily.expire);
             if self.tells_events() {
                 self.tell_event(db, &key, (Events::EXPIRED, "expired"), by);
             }
@@ -68,6 +68,11 @@ impl Server {
         if self.tracking.is_used() {
             self.invalidate_changed(None); // the client whose command found the keys has not written them
         }
+    }
+
+    /// Replicates the removal of a key that no command asked for. With `lazily` replicas free it as this node does.
+    pub(in crate::server) fn replicate_removal(&mut self, db: usize, key: &[u8], lazily: bool) {
+        self.replicate(db, &[if lazily { b"UNLINK" } else { b"DEL" }, key]);
     }
 
     /// Adds a command to the stream. Only the origin of the stream does: a replica passes on what it gets.

@@ -107,6 +107,21 @@ impl Server {
         outcome
     }
 
+    /// The flags of a request. A script or a function that declares `no-writes` adds nothing to the stream, so it need
+    /// not wait while writes are held.
+    pub(in crate::server) fn flags_of(&self, spec: &CommandSpec, args: Args<'_>) -> Flags {
+        let said = match spec.name {
+            "eval" => ScriptFlags::of(args.at(1)),
+            "evalsha" => {
+                Digest::parse(args.at(1)).and_then(|digest| self.execution.scripts()?.flags(&digest))
+            }
+            "fcall" => self.functions.flags(args.at(1)).ok(),
+            _ => None,
+        };
+        let reads_only = said.is_some_and(|said| said.contains(ScriptFlags::NO_WRITES));
+        if reads_only { spec.flags.difference(Flags::MAY_REPLICATE) } else { spec.flags }
+    }
+
     /// The limits for a script. Flags in the script can prevent it from running on this node, or at this moment.
     /// Without flags, each command is checked when the script calls it.
     fn rules(&self, said: Option<ScriptFlags>, reads_only: bool) -> Result<Rules, CommandError> {

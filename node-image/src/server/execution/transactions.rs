@@ -141,14 +141,14 @@ impl Transaction {
     }
 
     /// Queues a command. Returns false if the transaction would then be larger than `limit` bytes.
-    fn push(&mut self, spec: &'static CommandSpec, args: Args<'_>, limit: usize) -> bool {
+    fn push(&mut self, (spec, flags): (&'static CommandSpec, Flags), args: Args<'_>, limit: usize) -> bool {
         let bytes = args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum::<usize>();
         if self.bytes.saturating_add(bytes) > limit {
             return false;
         }
         self.bytes += bytes;
-        self.any |= spec.flags;
-        self.all &= spec.flags;
+        self.any |= flags;
+        self.all &= flags;
         self.queued.push(Queued { spec, args: args.all().iter().map(|arg| (*arg).into()).collect() });
         true
     }
@@ -223,12 +223,13 @@ impl Server {
     /// Queues a command for EXEC.
     pub(in crate::server) fn queue(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
         let (limit, databases) = (self.tunables.query_buffer, self.settings.databases);
+        let flags = self.flags_of(spec, args);
         let Some(open) = self.open_transaction(key) else { return };
         if spec.name == "select" {
             let db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok());
             open.selected = db.filter(|db| *db < databases).or(open.selected);
         }
-        if open.aborted || open.push(spec, args, limit) {
+        if open.aborted || open.push((spec, flags), args, limit) {
             return self.reply(key).simple("QUEUED");
         }
         open.abort();

@@ -64,7 +64,8 @@ impl Server {
         if let Some(objection) = objection {
             return Verdict::Refuse(self.deny(key, (spec, args), objection, Moment::Request));
         }
-        match self.check_node(client, (spec.flags, spec.flags), std::iter::once((spec, args))) {
+        let flags = if self.gate.client_pause.is_some() { self.flags_of(spec, args) } else { spec.flags };
+        match self.check_node(client, (flags, flags), std::iter::once((spec, args))) {
             Verdict::Run if client.session.is_some() => self.check_session(client, spec),
             other => other,
         }

@@ -91,7 +91,7 @@ impl Server {
             let Some((db, key)) = evicted else { return };
             self.stats.evicted += 1;
             self.stats.dirty += 1;
-            self.replicate(db, &[b"DEL", &key]);
+            self.replicate_removal(db, &key, self.tunables.lazily.eviction);
             if self.tells_events() {
                 self.tell_event(db, &key, (Events::EVICTED, "evicted"), None);
             }
