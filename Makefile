@@ -24,7 +24,7 @@ help: ## List the targets
 
 .PHONY: programs
 programs: # what a local cluster needs: to compile the client of Kubernetes, too, takes twice as long
-	cargo build --release --locked -p kv-node -p kv-operator --no-default-features
+	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator --no-default-features
 
 .PHONY: build
 build: ## Build the programs, optimised
