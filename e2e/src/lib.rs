@@ -9,6 +9,7 @@ pub mod fleet;
 pub mod ledger;
 pub mod measure;
 pub mod peer;
+pub mod plain;
 pub mod reshard;
 pub mod rotation;
 pub mod scenario;

@@ -12,7 +12,7 @@ use kv_e2e::ledger::route::Access;
 use kv_e2e::ledger::{Options, wire};
 use kv_e2e::peer::{self, Scale};
 use kv_e2e::turnover::{self, Route, Server, Writer};
-use kv_e2e::{failovers, fanout, fleet, measure, sentinel, stock};
+use kv_e2e::{failovers, fanout, fleet, measure, plain, sentinel, stock};
 
 /// Drives real clusters under test.
 #[derive(Parser)]
@@ -53,6 +53,16 @@ enum Command {
         /// Put the keys there before.
         #[arg(long)]
         fill: bool,
+    },
+    /// Read and write as clients that know no cluster. Each line on standard input is answered when all clients have made more
+    /// requests; at its end, print what they noticed as JSON.
+    Plain {
+        /// HOST:PORT
+        #[arg(long)]
+        address: String,
+        /// File that holds the password of the default user.
+        #[arg(long)]
+        password_file: Option<PathBuf>,
     },
     /// Send one command to one node and print the reply.
     Ask {
@@ -174,6 +184,10 @@ async fn main() -> ExitCode {
             }
         }
         Command::Stock { seed, password_file, fill } => look_at_stock(seed, password_file, fill).await,
+        Command::Plain { address, password_file } => match password(password_file) {
+            Ok(password) => alone(move || plain::serve(&address, password.as_deref())).await,
+            Err(error) => Err(error),
+        },
         Command::Ask { address, password_file, command } => ask(&address, password_file, &command).await,
         Command::Turnover { source, source_password, node, password_file, keys } => {
             let source = Server { address: source, password: source_password };

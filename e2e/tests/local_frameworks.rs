@@ -14,7 +14,7 @@ const SIZE: Size = Size { shards: 1, nodes: 3 };
 /// What each has done before a master goes, and again after that.
 const ROUNDS: usize = 20;
 
-/// Runs the programs by Sentinel, and then with a plain connection to the Service of the master.
+/// Runs the programs by Sentinel, and then with a plain connection: to the Service of the master, and to the proxy.
 async fn outlive_their_master(programs: &[Program]) -> Result<()> {
     let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
     let local = Local::up(&manifest("shop", SIZE.shards, SIZE.nodes - 1, &quorum)).await?;
@@ -26,9 +26,11 @@ async fn outlive_their_master(programs: &[Program]) -> Result<()> {
         .map(|process| format!("127.0.0.1:{}", process.sentinel_port))
         .collect();
     let service = MasterService::open(&local).await?;
-    for (way, addresses, name) in
-        [("Sentinel", sentinels.join(","), "shop"), ("Service", service.address.clone(), "")]
-    {
+    for (way, addresses, name) in [
+        ("Sentinel", sentinels.join(","), "shop"),
+        ("Service", service.address.clone(), ""),
+        ("Proxy", local.proxy().await?, ""),
+    ] {
         let clients = clients::start(programs, &addresses, name).await?;
         for client in &clients {
             client.wait_for_more(1).await?;

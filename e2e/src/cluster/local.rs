@@ -28,10 +28,10 @@ use crate::stock;
 /// A bound on files that lets a node overwrite what is there, as on a full disk, and add nothing.
 pub const FULL: u64 = 16 * 1024;
 
-/// Ports to keep free from the base port on: more than any test has nodes. Health and the Sentinel protocol are served
-/// this far above.
+/// Ports to keep free from the base port on: more than any test has nodes. Health, the Sentinel protocol and the proxy are
+/// served this far above.
 const PORTS: u16 = 40;
-const OFFSETS: [u16; 3] = [0, 1500, 3000];
+const OFFSETS: [u16; 4] = [0, 1500, 3000, 4500];
 const WATCH: Duration = Duration::from_millis(250);
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -183,6 +183,15 @@ impl Local {
             seeds: processes.iter().map(|p| format!("127.0.0.1:{}", p.port)).collect(),
             password: None,
         })
+    }
+
+    /// The address of the proxy, once that is ready.
+    ///
+    /// # Errors
+    /// If that takes too long.
+    pub async fn proxy(&self) -> Result<String> {
+        let view = self.wait("a proxy that is ready", SETTLE_WITHIN, |view| view.proxy(1).is_some()).await?;
+        Ok(view.proxy(1).unwrap_or_default().to_owned())
     }
 
     /// The port of the master of shard 0, as it changes; none while there is none.
@@ -411,11 +420,11 @@ async fn look_on(
 /// A port from which on some are free. They may be taken until they are used; the random start makes that rare.
 fn free_base_port() -> Result<u16> {
     for _ in 0..200 {
-        let base = fastrand::u16(20_000..29_000);
+        let base = fastrand::u16(20_000..28_000);
         let mut ports = (base..base + PORTS).flat_map(|port| OFFSETS.map(|offset| port + offset));
         if ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return Ok(base);
         }
     }
-    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20000 and 29000")))
+    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20000 and 28000")))
 }

@@ -49,6 +49,30 @@ pub struct Status {
     pub moved: Option<String>,
     /// Slots that move, and did.
     pub moves: Vec<Move>,
+    /// The proxies.
+    pub proxy: Option<Proxies>,
+}
+
+/// The proxies of a cluster.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Proxies {
+    /// Where clients connect.
+    pub address: String,
+    /// Such as `2/2`.
+    pub ready: String,
+    /// Each proxy.
+    pub instances: Vec<Proxy>,
+}
+
+/// A proxy.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Proxy {
+    /// Its name, its pod's.
+    pub name: String,
+    /// Why it is not ready.
+    pub problem: Option<String>,
 }
 
 /// Slots that move, or did.
@@ -163,6 +187,14 @@ impl View {
             && self.status.shards.iter().all(whole)
     }
 
+    /// The address of the proxies, if there are `count` of them and all are ready.
+    #[must_use]
+    pub fn proxy(&self, count: usize) -> Option<&str> {
+        let are_ready =
+            |all: &&Proxies| all.ready == format!("{count}/{count}") && all.instances.len() == count;
+        self.status.proxy.as_ref().filter(are_ready).map(|all| all.address.as_str())
+    }
+
     /// Name of the master of a shard.
     #[must_use]
     pub fn master(&self, shard: usize) -> Option<&str> {
@@ -227,6 +259,9 @@ impl View {
                 let role = node.role.as_deref().unwrap_or("-");
                 text += &format!(" {} {role} {}", node.name, node.state);
             }
+        }
+        for proxy in self.status.proxy.iter().flat_map(|all| &all.instances) {
+            text += &format!("; {}: {}", proxy.name, proxy.problem.as_deref().unwrap_or("ready"));
         }
         text
     }

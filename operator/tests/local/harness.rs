@@ -38,7 +38,7 @@ pub fn free_base_port() -> u16 {
     let mut port = 11_000 + u16::try_from(std::process::id() % 800).unwrap() * 10;
     loop {
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if (port..port + 10).all(|port| free(port) && free(port + 1500)) {
+        if (port..port + 10).all(|port| [0, 1500, 4500].iter().all(|offset| free(port + offset))) {
             return port;
         }
         port += 10;

@@ -12,5 +12,6 @@ mod faults;
 mod harness;
 mod lifecycle;
 mod policy;
+mod proxy;
 mod usage;
 mod users;

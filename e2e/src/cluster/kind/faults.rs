@@ -148,12 +148,13 @@ impl Cordoned {
         Ok(Self { node: Some(node.to_owned()) })
     }
 
-    /// Evicts the pods of a KvCluster from it, as `kubectl drain` does, and waits until they are gone.
+    /// Evicts the nodes and proxies of a KvCluster from it, as `kubectl drain` does, and waits until they are gone.
     ///
     /// # Errors
     /// If they are not within two minutes.
     pub async fn drain(&self, cluster: &str) -> Result<()> {
-        let pods = format!("--pod-selector=kvcluster.io/cluster={cluster}");
+        let pods =
+            format!("--pod-selector=app.kubernetes.io/name=kvcluster,app.kubernetes.io/instance={cluster}");
         let node = self.node.as_deref().unwrap_or_default();
         kubectl(&["drain", node, &pods, "--delete-emptydir-data", "--timeout=120s"]).await.map(drop)
     }
