@@ -45,6 +45,7 @@ impl Digest {
             ValueRef::Set(_) => 2,
             ValueRef::ZSet(_) => 3,
             ValueRef::Hash(_) => 4,
+            ValueRef::Bloom(_) => 5,
             ValueRef::Stream(_) => 6,
         };
         self.append(&kind.to_be_bytes());
@@ -60,6 +61,9 @@ impl Digest {
             }
             ValueRef::Hash(hash) => {
                 hash.iter().for_each(|(field, value)| self.add(&Self::pair(&field, &value).0));
+            }
+            ValueRef::Bloom(bloom) => {
+                crate::rdb::bloom_blocks(bloom).iter().for_each(|block| self.append(block))
             }
             ValueRef::Stream(stream) => {
                 for entry in stream.entries(StreamId::MIN, StreamId::MAX) {

@@ -5,6 +5,7 @@
 mod args;
 mod bitfields;
 mod bitmaps;
+mod blooms;
 mod counters;
 mod data;
 mod decimal;
@@ -64,4 +65,5 @@ pub const COMMANDS: &[&[CommandSpec<DataHandler>]] = &[
     zcombine::COMMANDS,
     geo::COMMANDS,
     streams::COMMANDS,
+    blooms::COMMANDS,
 ];

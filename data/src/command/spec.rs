@@ -190,6 +190,8 @@ pub enum Group {
     Geo,
     /// Streams.
     Stream,
+    /// Bloom filters.
+    Bloom,
     /// Connections.
     Connection,
     /// The server.

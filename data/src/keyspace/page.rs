@@ -13,7 +13,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::entry::{EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
-use super::value::{Str, Stream, Tap, Value, ValueRef};
+use super::value::{Bloom, Str, Stream, Tap, Value, ValueRef};
 
 /// Entries of a group of the directory.
 const LANES: usize = 8;
@@ -153,6 +153,8 @@ pub enum Showing {
     Bytes(Arc<Vec<u8>>),
     /// In parts, from this copy. This is for large streams.
     Stream(Stream),
+    /// In parts, from this copy. This is for large Bloom filters.
+    Bloom(Bloom),
 }
 
 /// The entries of one hash bucket.

@@ -2,6 +2,7 @@
 //!
 //! Source: `rdb.h` and `rdb.c` of Redis. This module opens no files and no sockets.
 
+mod blooms;
 pub mod dump;
 mod fields;
 mod finish;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use crc::{CRC_64_REDIS, Crc, Table};
 use kv_core::id::Epoch;
 
+pub use blooms::bloom_blocks;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{Loaded, load, load_after};
@@ -97,6 +99,7 @@ mod kind {
     pub const ZSET: u8 = 3;
     pub const HASH: u8 = 4;
     pub const ZSET_2: u8 = 5;
+    pub const MODULE: u8 = 7;
     pub const HASH_ZIPMAP: u8 = 9;
     pub const LIST_ZIPLIST: u8 = 10;
     pub const SET_INTSET: u8 = 11;

@@ -6,8 +6,8 @@ use kv_core::id::Epoch;
 
 use super::source::Source;
 use super::{
-    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, fields, kind, opcode, packed,
-    streams,
+    Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, fields, kind, opcode,
+    packed, streams,
 };
 use crate::keyspace::Usage;
 use crate::keyspace::value::{End, Hash, Kind, List, Set, Value, ZSet};
@@ -199,7 +199,7 @@ pub(super) struct Builder {
 impl Builder {
     fn add(&mut self, value: &mut Value, entry: &[u8]) {
         match value {
-            Value::Str(_) | Value::Stream(_) => {}
+            Value::Str(_) | Value::Stream(_) | Value::Bloom(_) => {}
             Value::List(list) => list.push(End::Right, entry),
             Value::Set(set) => _ = set.insert(entry),
             Value::Hash(_) | Value::ZSet(_) if !self.half => {
@@ -240,6 +240,12 @@ pub(super) fn collection<R: BufRead>(
     let corrupt =
         |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
     let mut value = match kind {
+        kind::MODULE if source.length()? == blooms::ID => {
+            let bloom = blooms::bloom(source, text)?;
+            return bloom
+                .map(Value::from)
+                .ok_or_else(|| corrupt(source, "the parts of a Bloom filter do not fit"));
+        }
         _ if fields::is_expiring(kind, version) => {
             let hash = fields::hash(source, kind, text)?;
             return hash

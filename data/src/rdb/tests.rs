@@ -372,7 +372,7 @@ fn errors_say_what_and_where() {
             one(kind::STREAM_2, b"\0\x01\0\0\0\0\0\0\0\0"),
             "RDB, at byte 21: the value of key \"k\" is corrupt: the parts of a stream do not fit",
         ),
-        (one(7, b""), "RDB, at byte 12: key \"k\" has type 7 (a value of a module), which is not supported"),
+        (one(6, b""), "RDB, at byte 12: key \"k\" has type 6 (a value of a module), which is not supported"),
         (
             b"REDIS0020\x63\x01k".to_vec(),
             "RDB, at byte 12: key \"k\" has type 99 (unknown), which is not supported",

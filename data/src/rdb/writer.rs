@@ -4,7 +4,7 @@
 //! copying their bytes. Compression and the checksum take longer. A [`Finisher`](super::Finisher) adds them, and can do
 //! so on another thread.
 
-use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
+use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, blooms, kind, lzf, opcode};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Stream};
 use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage, ValueRef};
@@ -91,7 +91,7 @@ impl Piece {
     /// Writes a value without its type.
     pub(super) fn value(&mut self, value: ValueRef<'_>, layout: Layout) {
         layout.begin(self);
-        if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_)) {
+        if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_) | ValueRef::Bloom(_)) {
             self.length(value.elements());
         }
         match value {
@@ -116,6 +116,10 @@ impl Piece {
                 value.iter().for_each(|(score, member)| self.element(Element::Scored(&member, score)));
             }
             ValueRef::Stream(value) => self.stream(value),
+            ValueRef::Bloom(value) => {
+                self.number(blooms::ID);
+                blooms::bloom_blocks(value).iter().for_each(|block| self.bytes.extend_from_slice(block));
+            }
         }
     }
 }
@@ -129,6 +133,7 @@ pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
         ValueRef::Hash(_) => layout.kind().unwrap_or(kind::HASH),
         ValueRef::ZSet(_) => kind::ZSET_2,
         ValueRef::Stream(_) => kind::STREAM_2,
+        ValueRef::Bloom(_) => kind::MODULE,
     }
 }
 
@@ -232,6 +237,7 @@ impl RdbWriter {
         head.out.length(match entry.value {
             ValueRef::Str { bytes, .. } => bytes.len(),
             ValueRef::Stream(stream) => stream.nodes().len(),
+            ValueRef::Bloom(_) => usize::try_from(blooms::ID).unwrap_or(usize::MAX),
             collection => collection.elements(),
         });
         head
@@ -254,7 +260,7 @@ impl RdbWriter {
         self.out.append(piece);
     }
 
-    /// Adds bytes of the string whose head was written last. They are not compressed.
+    /// Adds bytes of the string or the Bloom filter whose head was written last. They are not compressed.
     pub fn text(&mut self, part: &[u8]) {
         self.out.bytes.extend_from_slice(part);
     }

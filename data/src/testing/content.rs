@@ -42,6 +42,7 @@ pub fn shown(value: &Value) -> String {
             .collect::<Vec<_>>()
             .join(" "),
         Value::Stream(value) => shown_stream(value),
+        Value::Bloom(value) => format!("{value:?}"),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::command::table::{self, NODE, SENTINEL};
 use crate::command::{CommandSpec, Flags, KeySpec};
 
 /// The names of all categories.
-pub const CATEGORIES: [&str; 21] = [
+pub const CATEGORIES: [&str; 22] = [
     "keyspace",
     "read",
     "write",
@@ -31,6 +31,7 @@ pub const CATEGORIES: [&str; 21] = [
     "connection",
     "transaction",
     "scripting",
+    "bloom",
 ];
 
 /// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.

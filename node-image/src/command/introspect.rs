@@ -196,6 +196,7 @@ fn document(reply: &mut Reply<'_>, spec: &CommandSpec) {
         Group::SortedSet => "sorted-set",
         Group::Geo => "geo",
         Group::Stream => "stream",
+        Group::Bloom => "bloom",
         Group::Connection => "connection",
         Group::Server => "server",
         Group::Cluster => "cluster",

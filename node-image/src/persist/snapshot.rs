@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use kv_core::slot::Slot;
 
 use super::pace;
-use super::rdb::{Aux, Layout, Piece, RdbWriter};
+use super::rdb::{Aux, Layout, Piece, RdbWriter, bloom_blocks};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Part, Stream, Tap};
 use crate::keyspace::{EntryRef, Keyspace, Page, Showing, WriteObserver};
@@ -74,6 +74,7 @@ enum Rest {
     Elements { shown: Arc<Mutex<Piece>>, part: Part },
     Bytes { bytes: Arc<Vec<u8>>, done: usize },
     Stream { stream: Stream, done: Option<StreamId> },
+    Blocks(std::vec::IntoIter<Arc<Vec<u8>>>),
 }
 
 impl Rest {
@@ -104,6 +105,10 @@ impl Rest {
                 writer.text(part);
                 *done += part.len();
                 Ok(part.len() == rest.len())
+            }
+            Self::Blocks(blocks) => {
+                blocks.next().into_iter().for_each(|block| writer.text(&block));
+                Ok(blocks.len() == 0)
             }
             Self::Stream { stream, done } => {
                 *done = writer.stream_part(stream, *done, BLOCKS_PART);
@@ -243,6 +248,7 @@ impl Walk {
                     (rest, Some(tap))
                 }
                 Showing::Bytes(bytes) => (Rest::Bytes { bytes, done: 0 }, None),
+                Showing::Bloom(bloom) => (Rest::Blocks(bloom_blocks(&bloom).into_iter()), None),
                 Showing::Stream(stream) => (Rest::Stream { stream, done: None }, None),
             };
             parts.push_back(InParts { head: writer.head_of(db, entry), rest });

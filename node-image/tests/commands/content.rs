@@ -20,6 +20,8 @@ pub enum Content {
     Hash(BTreeMap<Bytes, (Bytes, u64)>),
     ZSet(BTreeMap<Bytes, u64>),
     Stream(Stream),
+    /// As its payload.
+    Bloom(Bytes),
 }
 
 /// What a stream holds, without the times at which consumers were seen.
@@ -85,6 +87,7 @@ impl From<ValueRef<'_>> for Content {
                 set.iter().map(|(score, member)| (member.to_vec(), (score + 0.0).to_bits())).collect(),
             ),
             ValueRef::Stream(stream) => Self::Stream(stream.into()),
+            ValueRef::Bloom(_) => Self::Bloom(kv_node::persist::rdb::dump::dump(value)),
         }
     }
 }
@@ -171,7 +174,7 @@ fn check_stream(stream: &value::Stream) {
 
 fn check_value(value: ValueRef<'_>) {
     let len = match value {
-        ValueRef::Str { .. } => return,
+        ValueRef::Str { .. } | ValueRef::Bloom(_) => return,
         ValueRef::Stream(stream) => return check_stream(stream),
         ValueRef::List(list) => {
             let items: Vec<_> = list.iter().map(|item| item.to_vec()).collect();

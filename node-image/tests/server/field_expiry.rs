@@ -3,17 +3,10 @@
 use kv_core::slot::{SlotSet, key_slot};
 
 use crate::support::pair::Pair;
-use crate::support::wire::{Wire, transcript};
+use crate::support::wire::{Wire, expect};
 use crate::support::{Process, Run, until};
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
-
-/// Runs lines of the form `command -> reply`.
-fn expect(node: &Process, script: &str) {
-    let expected: Vec<_> = script.lines().map(|line| format!("a {}", line.trim())).collect();
-    let commands: Vec<_> = expected.iter().map(|line| line.split_once(" -> ").unwrap().0).collect();
-    assert_eq!(transcript(node, &commands.join("\n")), expected);
-}
 
 #[test]
 fn times_are_set_kept_and_removed() {

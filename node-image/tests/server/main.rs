@@ -3,6 +3,7 @@
 
 mod admission;
 mod blocking;
+mod blooms;
 mod cli;
 mod clients;
 #[path = "../commands/mod.rs"]

@@ -124,3 +124,10 @@ pub fn compare(script: &str, args: &[&str]) {
         assert_eq!(theirs[index], ours[index], "Redis is on the left; before that: {before:#?}");
     }
 }
+
+/// Runs lines of the form `command -> reply`.
+pub fn expect(node: &Process, script: &str) {
+    let expected: Vec<_> = script.lines().map(|line| format!("a {}", line.trim())).collect();
+    let commands: Vec<_> = expected.iter().map(|line| line.split_once(" -> ").unwrap().0).collect();
+    assert_eq!(transcript(node, &commands.join("\n")), expected);
+}

@@ -1,4 +1,4 @@
-//! Values: strings, lists, hashes, sets, sorted sets and streams. Only these modules know how values are laid out.
+//! Values: strings, lists, hashes, sets, sorted sets, streams and Bloom filters. Only these modules know how values are laid out.
 //!
 //! | type | small | large |
 //! |---|---|---|
@@ -12,6 +12,7 @@
 //! is large as soon as one of its fields expires. A
 //! change of a large value moves a few hundred elements at most.
 
+pub mod bloom;
 mod counts;
 mod element;
 mod fields;
@@ -39,6 +40,7 @@ mod boundaries;
 #[cfg(test)]
 mod tests;
 
+pub use bloom::Bloom;
 pub use hash::Hash;
 pub use limits::Limits;
 pub use list::{End, List};
@@ -70,6 +72,8 @@ pub enum Value {
     ZSet(ZSet),
     /// A stream.
     Stream(Stream),
+    /// A Bloom filter.
+    Bloom(Bloom),
 }
 
 /// One of the types of values.
@@ -100,7 +104,7 @@ macro_rules! collections {
     )*};
 }
 
-collections! { List Hash Set ZSet Stream }
+collections! { List Hash Set ZSet Stream Bloom }
 
 macro_rules! kinds {
     ($($variant:ident($type:ty);)*) => {$(
@@ -133,6 +137,7 @@ kinds! {
     Set(Set);
     ZSet(ZSet);
     Stream(Stream);
+    Bloom(Bloom);
 }
 
 impl Value {
@@ -152,6 +157,7 @@ impl Value {
             Self::Set(_) => "set",
             Self::ZSet(_) => "zset",
             Self::Stream(_) => "stream",
+            Self::Bloom(_) => "bloomfltr",
         }
     }
 
@@ -165,6 +171,7 @@ impl Value {
             Self::Set(value) => value.encoding(),
             Self::ZSet(value) => value.encoding(),
             Self::Stream(value) => value.encoding(),
+            Self::Bloom(_) => "raw",
         }
     }
 
@@ -178,6 +185,7 @@ impl Value {
             Self::Set(value) => value.memory(),
             Self::ZSet(value) => value.memory(),
             Self::Stream(value) => value.memory(),
+            Self::Bloom(value) => value.memory(),
         }
     }
 
@@ -193,6 +201,7 @@ impl Value {
             Self::Set(value) => value.blocks(),
             Self::ZSet(value) => value.blocks(),
             Self::Stream(value) => value.blocks(),
+            Self::Bloom(value) => value.layers().len(),
         };
         blocks.max(self.memory() / LARGE)
     }
@@ -207,7 +216,7 @@ impl Value {
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
-            Self::Str(_) | Self::Stream(_) => false,
+            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => false,
             Self::List(value) => value.is_empty(),
             Self::Hash(value) => value.is_empty(),
             Self::Set(value) => value.is_empty(),

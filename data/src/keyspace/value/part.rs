@@ -333,7 +333,8 @@ impl Value {
             Self::ZSet(value) => value.can_tap(),
             // A stream is copied quickly, because the copy shares its blocks.
             Self::Stream(value) if value.memory() > IN_PARTS => return Showing::Stream(value.clone()),
-            Self::Stream(_) => false,
+            Self::Bloom(value) if value.memory() > IN_PARTS => return Showing::Bloom(value.clone()),
+            Self::Stream(_) | Self::Bloom(_) => false,
         };
         if is_large && self.memory() > IN_PARTS { Showing::Elements } else { Showing::Whole }
     }
@@ -341,7 +342,7 @@ impl Value {
     /// Sets a tap in the collection. `version` is the number of the snapshot.
     pub(in crate::keyspace) fn set_tap(&mut self, tap: Tap, version: u32) {
         match self {
-            Self::Str(_) | Self::Stream(_) => {}
+            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => {}
             Self::List(value) => value.set_tap(tap),
             Self::Hash(value) => value.set_tap(tap, version),
             Self::Set(value) => value.set_tap(tap, version),
@@ -351,7 +352,7 @@ impl Value {
 
     fn tap(&self) -> Option<&Tap> {
         match self {
-            Self::Str(_) | Self::Stream(_) => None,
+            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => None,
             Self::List(value) => value.tap(),
             Self::Hash(value) => value.tap(),
             Self::Set(value) => value.tap(),
@@ -362,7 +363,7 @@ impl Value {
     /// Shows a few more elements, some kilobytes of them. Returns whether any were left.
     pub(in crate::keyspace) fn show_more(&mut self) -> bool {
         match self {
-            Self::Str(_) | Self::Stream(_) => false,
+            Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => false,
             Self::List(value) => value.show_more(),
             Self::Hash(value) => value.show_more(),
             Self::Set(value) => value.show_more(),

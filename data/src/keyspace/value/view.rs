@@ -1,6 +1,6 @@
 //! A borrowed view of a value in the keyspace.
 
-use super::{Hash, List, Set, Str, Stream, Value, ZSet};
+use super::{Bloom, Hash, List, Set, Str, Stream, Value, ZSet};
 
 /// A value as it stands in the keyspace.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +22,8 @@ pub enum ValueRef<'a> {
     ZSet(&'a ZSet),
     /// A stream.
     Stream(&'a Stream),
+    /// A Bloom filter.
+    Bloom(&'a Bloom),
 }
 
 impl<'a> From<&'a Value> for ValueRef<'a> {
@@ -33,6 +35,7 @@ impl<'a> From<&'a Value> for ValueRef<'a> {
             Value::Set(value) => Self::Set(value),
             Value::ZSet(value) => Self::ZSet(value),
             Value::Stream(value) => Self::Stream(value),
+            Value::Bloom(value) => Self::Bloom(value),
         }
     }
 }
@@ -48,7 +51,7 @@ impl<'a> ValueRef<'a> {
     #[must_use]
     pub fn elements(self) -> usize {
         match self {
-            Self::Str { .. } => 0,
+            Self::Str { .. } | Self::Bloom(_) => 0,
             Self::List(value) => value.len(),
             Self::Hash(value) => value.len(),
             Self::Set(value) => value.len(),
@@ -67,6 +70,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => (size_of::<Value>(), value.memory()),
             Self::ZSet(value) => (size_of::<Value>(), value.memory()),
             Self::Stream(value) => (size_of::<Value>(), value.memory()),
+            Self::Bloom(value) => (size_of::<Value>(), value.memory()),
         };
         inline + beside
     }
@@ -81,6 +85,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => Value::from(value.clone()),
             Self::ZSet(value) => Value::from(value.clone()),
             Self::Stream(value) => Value::from(value.clone()),
+            Self::Bloom(value) => Value::from(value.clone()),
         }
     }
 
@@ -94,6 +99,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(_) => "set",
             Self::ZSet(_) => "zset",
             Self::Stream(_) => "stream",
+            Self::Bloom(_) => "bloomfltr",
         }
     }
 
@@ -107,6 +113,7 @@ impl<'a> ValueRef<'a> {
             Self::Set(value) => value.encoding(),
             Self::ZSet(value) => value.encoding(),
             Self::Stream(value) => value.encoding(),
+            Self::Bloom(_) => "raw",
         }
     }
 }

@@ -63,6 +63,7 @@ fn by_subject(spec: &CommandSpec) -> &'static [&'static str] {
         Group::SortedSet => &["@sortedset"],
         Group::Geo => &["@geo"],
         Group::Stream => &["@stream"],
+        Group::Bloom => &["@bloom"],
         Group::Connection => &["@connection"],
         Group::Transactions => &["@transaction"],
         Group::Scripting => &["@scripting"],

@@ -334,6 +334,7 @@ mod collections {
                     .iter()
                     .map(|(score, member)| [score.to_string().as_bytes(), &*member].concat())
                     .collect(),
+                ValueRef::Bloom(bloom) => vec![format!("{bloom:?}").into_bytes()],
                 ValueRef::Stream(stream) => {
                     let fields = |entry: Entry<'_>| {
                         entry.fields().map(|(f, v)| [&*f, b"=", &*v].concat()).collect::<Vec<_>>().concat()

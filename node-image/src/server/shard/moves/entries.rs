@@ -4,6 +4,7 @@ use kv_core::slot::Slot;
 
 use super::streams::push_stream;
 use crate::keyspace::{EntryRef, Tracking, Usage, ValueRef};
+use crate::persist::rdb::dump::dump;
 use crate::resp::{Protocol, Reply, encode, format_float};
 
 /// About how many bytes of a collection are put into one command.
@@ -122,6 +123,8 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
             parts.end();
         }
         ValueRef::Stream(stream) => push_stream(out, key, stream),
+        // No commands set the bits of a filter.
+        ValueRef::Bloom(_) => encode(out, &[b"RESTORE", key, b"0", &dump(entry.value)]),
     }
     if expires {
         encode(out, &[b"PEXPIREAT", key, time]);

@@ -1,0 +1,286 @@
+//! Bloom filters, with the replies of valkey-bloom. A new filter is replicated with all of its properties.
+
+use std::str::FromStr;
+
+use super::spec::data_commands;
+use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
+use crate::keyspace::Expire;
+use crate::keyspace::value::Bloom;
+use crate::keyspace::value::bloom::{BloomError, Plan};
+
+data_commands! { Bloom;
+    "bf.add" 3 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", add, "Adds an item to a Bloom filter, which is created if it does not exist.";
+    "bf.madd" -3 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", madd, "Adds items to a Bloom filter, which is created if it does not exist.";
+    "bf.insert" -2 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", insert, "Adds items to a Bloom filter, which may be created with the given properties.";
+    "bf.reserve" -4 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", reserve, "Creates an empty Bloom filter.";
+    "bf.exists" 3 [READONLY FAST] KeySpec::FIRST, "8.0.0", exists, "Returns whether an item may have been added to a Bloom filter.";
+    "bf.mexists" -3 [READONLY FAST] KeySpec::FIRST, "8.0.0", mexists, "Returns whether items may have been added to a Bloom filter.";
+    "bf.card" 2 [READONLY FAST] KeySpec::FIRST, "8.0.0", card, "Returns the number of items that were added to a Bloom filter.";
+    "bf.info" -2 [READONLY FAST] KeySpec::FIRST, "8.0.0", info, "Describes a Bloom filter.";
+}
+
+/// The most bytes of a filter.
+const MOST_BYTES: usize = 128 << 20;
+
+/// The most bytes of a filter of a master, which may have another limit.
+const MOST_OBEYED: usize = u32::MAX as usize;
+
+impl From<BloomError> for CommandError {
+    fn from(error: BloomError) -> Self {
+        Self::text(error.to_string())
+    }
+}
+
+fn most_bytes(ctx: &Ctx<'_>) -> usize {
+    if ctx.settings.obeys { MOST_OBEYED } else { MOST_BYTES }
+}
+
+fn wrong_arity(args: Args<'_>) -> CommandError {
+    CommandError::Arity(String::from_utf8_lossy(args.at(0)).to_ascii_lowercase())
+}
+
+fn not_found() -> CommandError {
+    CommandError::text("ERR not found")
+}
+
+fn number<T: FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
+
+/// A number between 0 and 1. `name` is what errors call it.
+fn rate(word: &[u8], name: &str) -> Result<f64, CommandError> {
+    match number::<f64>(word) {
+        Some(rate) if rate > 0.0 && rate < 1.0 => Ok(rate),
+        Some(_) => Err(CommandError::text(format!("ERR (0 < {name} range < 1)"))),
+        None => Err(CommandError::text(format!("ERR bad {name}"))),
+    }
+}
+
+fn capacity(word: &[u8]) -> Result<u64, CommandError> {
+    match number::<i64>(word) {
+        Some(count @ 1..) => Ok(count.cast_unsigned()),
+        Some(0) => Err(CommandError::text("ERR (capacity should be larger than 0)")),
+        _ => Err(CommandError::text("ERR bad capacity")),
+    }
+}
+
+fn expansion(word: &[u8]) -> Result<u32, CommandError> {
+    number(word).filter(|factor| *factor > 0).ok_or(CommandError::text("ERR bad expansion"))
+}
+
+/// The usual properties, with a random seed.
+fn usual(ctx: &mut Ctx<'_>) -> Plan {
+    let mut plan = Plan::default();
+    ctx.random.fill(&mut plan.seed);
+    plan
+}
+
+/// Adds items to the filter at `key`; a missing one is created by `plan`. Returns for each item whether it was new, up to
+/// the first one that does not fit.
+fn add_items(
+    ctx: &mut Ctx<'_>,
+    key: &[u8],
+    plan: Option<Plan>,
+    items: &[&[u8]],
+) -> Result<Vec<Result<bool, BloomError>>, CommandError> {
+    let (at, most) = (ctx.at(), most_bytes(ctx));
+    let created = match ctx.keyspace.read::<Bloom>(at, key)? {
+        Some(_) => None,
+        None => Some(plan.ok_or_else(not_found)?),
+    };
+    if let Some(plan) = created {
+        ctx.keyspace.insert(at, key, Bloom::new(plan, most)?.into(), Expire::Never);
+    }
+    let mut outcomes: Vec<Result<bool, BloomError>> = Vec::with_capacity(items.len());
+    ctx.keyspace.modify(at, key, |bloom: &mut Bloom| {
+        for item in items {
+            outcomes.push(bloom.insert(item, most));
+            if outcomes.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+    })?;
+    let added: Vec<&[u8]> =
+        items.iter().zip(&outcomes).filter(|(_, it)| **it == Ok(true)).map(|(item, _)| *item).collect();
+    ctx.effects.changed(added.len() + usize::from(created.is_some()));
+    match created {
+        Some(plan) => replicate_creation(ctx, key, &plan, &added),
+        // A replica has another limit, so it must not get the items that were refused.
+        None if !added.is_empty() && outcomes.last().is_some_and(Result::is_err) => {
+            ctx.effects.replicate(&[&[b"BF.MADD", key], &added[..]].concat());
+        }
+        None => {}
+    }
+    Ok(outcomes)
+}
+
+fn replicate_creation(ctx: &mut Ctx<'_>, key: &[u8], plan: &Plan, items: &[&[u8]]) {
+    let Plan { capacity, error_rate, expansion, tightening, seed } = plan;
+    let growth = if *expansion == 0 { "NONSCALING".to_owned() } else { format!("EXPANSION {expansion}") };
+    let options = format!("CAPACITY {capacity} ERROR {error_rate} TIGHTENING {tightening} {growth} SEED");
+    let mut words: Vec<&[u8]> = vec![b"BF.INSERT", key];
+    words.extend(options.split(' ').map(str::as_bytes));
+    words.push(seed);
+    if !items.is_empty() {
+        words.push(b"ITEMS");
+        words.extend(items);
+    }
+    ctx.effects.replicate(&words);
+}
+
+fn reply_outcomes(ctx: &mut Ctx<'_>, outcomes: &[Result<bool, BloomError>]) {
+    ctx.reply.array(outcomes.len());
+    for outcome in outcomes {
+        match outcome {
+            Ok(is_new) => ctx.reply.one_or_zero(*is_new),
+            Err(error) => ctx.reply.error(error.to_string()),
+        }
+    }
+}
+
+fn add(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let plan = usual(ctx);
+    let is_new = add_items(ctx, args.at(1), Some(plan), args.from(2))?.pop().transpose()?;
+    ctx.reply.one_or_zero(is_new == Some(true));
+    Ok(())
+}
+
+fn madd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let plan = usual(ctx);
+    let outcomes = add_items(ctx, args.at(1), Some(plan), args.from(2))?;
+    reply_outcomes(ctx, &outcomes);
+    Ok(())
+}
+
+/// `BF.RESERVE key error-rate capacity [EXPANSION factor | NONSCALING]`
+fn reserve(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    if args.len() > 6 {
+        return Err(wrong_arity(args));
+    }
+    let mut plan =
+        Plan { error_rate: rate(args.at(2), "error rate")?, capacity: capacity(args.at(3))?, ..usual(ctx) };
+    match args.len() {
+        4 => {}
+        5 if args.is(4, "NONSCALING") => plan.expansion = 0,
+        6 if args.is(4, "EXPANSION") => plan.expansion = expansion(args.at(5))?,
+        _ => return Err(CommandError::Syntax),
+    }
+    if ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.is_some() {
+        return Err(CommandError::text("ERR item exists"));
+    }
+    add_items(ctx, args.at(1), Some(plan), &[])?;
+    ctx.reply.ok();
+    Ok(())
+}
+
+/// `BF.INSERT key [option ...] [ITEMS item ...]`
+fn insert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (mut plan, mut creates, mut wanted) = (usual(ctx), true, None);
+    let mut words = args.from(2).iter();
+    while let Some(word) = words.next() {
+        let mut value = || words.next().copied().ok_or_else(|| wrong_arity(args));
+        match word.to_ascii_lowercase().as_slice() {
+            b"capacity" => plan.capacity = capacity(value()?)?,
+            b"error" => plan.error_rate = rate(value()?, "error rate")?,
+            b"tightening" => plan.tightening = rate(value()?, "tightening ratio")?,
+            b"expansion" => plan.expansion = expansion(value()?)?,
+            b"seed" => plan.seed = value()?.try_into().map_err(|_| CommandError::text("ERR invalid seed"))?,
+            b"validatescaleto" => wanted = Some(capacity(value()?)?),
+            b"nonscaling" => plan.expansion = 0,
+            b"nocreate" => creates = false,
+            b"items" if words.len() == 0 => return Err(wrong_arity(args)),
+            b"items" => break,
+            _ => return Err(CommandError::text("ERR unknown argument received")),
+        }
+    }
+    wanted.map_or(Ok(()), |wanted| check_reach(&plan, wanted, most_bytes(ctx)))?;
+    let outcomes = add_items(ctx, args.at(1), creates.then_some(plan), words.as_slice())?;
+    reply_outcomes(ctx, &outcomes);
+    Ok(())
+}
+
+/// Refuses a plan whose filter could never take `wanted` items.
+fn check_reach(plan: &Plan, wanted: u64, most: usize) -> CommandResult {
+    Err(CommandError::text(match plan.reach(most) {
+        _ if plan.expansion == 0 => "ERR cannot use NONSCALING and VALIDATESCALETO options together",
+        (items, _) if items >= wanted => return Ok(()),
+        (_, BloomError::TooExact) => "ERR provided VALIDATESCALETO causes false positive to degrade to 0",
+        _ => "ERR provided VALIDATESCALETO causes bloom object to exceed memory limit",
+    }))
+}
+
+fn exists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?;
+    ctx.reply.one_or_zero(bloom.is_some_and(|bloom| bloom.contains(args.at(2))));
+    Ok(())
+}
+
+fn mexists(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?;
+    ctx.reply.array(args.len() - 2);
+    args.from(2)
+        .iter()
+        .for_each(|item| ctx.reply.one_or_zero(bloom.is_some_and(|bloom| bloom.contains(item))));
+    Ok(())
+}
+
+fn signed(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+fn card(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let items = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.map_or(0, Bloom::items);
+    ctx.reply.integer(signed(items));
+    Ok(())
+}
+
+/// A value of BF.INFO.
+enum Fact {
+    Count(u64),
+    Rate(f64),
+    Nothing,
+}
+
+/// `BF.INFO key [fact]`
+fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    if args.len() > 3 {
+        return Err(wrong_arity(args));
+    }
+    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
+    let (plan, grows) = (bloom.plan(), bloom.plan().expansion > 0);
+    let mut facts = vec![
+        ("CAPACITY", "Capacity", Fact::Count(bloom.capacity())),
+        ("SIZE", "Size", Fact::Count(bloom.memory() as u64)),
+        ("FILTERS", "Number of filters", Fact::Count(bloom.layers().len() as u64)),
+        ("ITEMS", "Number of items inserted", Fact::Count(bloom.items())),
+        ("ERROR", "Error rate", Fact::Rate(plan.error_rate)),
+        (
+            "EXPANSION",
+            "Expansion rate",
+            if grows { Fact::Count(plan.expansion.into()) } else { Fact::Nothing },
+        ),
+    ];
+    if grows {
+        facts.push(("TIGHTENING", "Tightening ratio", Fact::Rate(plan.tightening)));
+        facts.push(("MAXSCALEDCAPACITY", "Max scaled capacity", Fact::Count(plan.reach(MOST_BYTES).0)));
+    }
+    let is_all = args.len() == 2;
+    facts.retain(|(word, ..)| is_all || args.is(2, word));
+    if facts.is_empty() {
+        return Err(CommandError::text("ERR invalid information value"));
+    }
+    if is_all {
+        ctx.reply.array(facts.len() * 2);
+    }
+    for (_, name, fact) in facts {
+        if is_all {
+            ctx.reply.simple(name);
+        }
+        match fact {
+            Fact::Count(count) => ctx.reply.integer(signed(count)),
+            Fact::Rate(rate) => ctx.reply.double(rate),
+            Fact::Nothing => ctx.reply.nil(),
+        }
+    }
+    Ok(())
+}
