@@ -158,6 +158,9 @@ fn bitpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    if ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|word| args.is(1, word)) {
+        return compare_bits(ctx, args);
+    }
     let not = args.is(1, "NOT");
     let combine: fn(u8, u8) -> u8 = if args.is(1, "AND") {
         |a, b| a & b
@@ -184,15 +187,57 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if not {
         result.iter_mut().for_each(|byte| *byte = !*byte);
     }
-    let key = args.at(2);
+    store(ctx, args.at(2), &result);
+    Ok(())
+}
+
+/// `BITOP DIFF | DIFF1 | ANDOR | ONE`. The result is replicated, because only Redis from 8.2 on knows these.
+fn compare_bits(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let name = String::from_utf8_lossy(args.at(1)).to_ascii_uppercase();
+    if name != "ONE" && args.len() < 5 {
+        return Err(CommandError::text(format!(
+            "ERR BITOP {name} must be called with at least two source keys."
+        )));
+    }
+    let at = ctx.at();
+    let mut result = ctx.keyspace.read_str(at, args.at(3))?.unwrap_or_default().to_vec();
+    // For each byte, the bits that any of the other keys has, and those that several have.
+    let mut others: Vec<(u8, u8)> = vec![(0, 0); result.len()];
+    for key in args.from(4) {
+        let other = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
+        others.resize(others.len().max(other.len()), (0, 0));
+        others
+            .iter_mut()
+            .zip(other)
+            .for_each(|((any, several), byte)| (*any, *several) = (*any | byte, *several | *any & byte));
+    }
+    let combine: fn(u8, (u8, u8)) -> u8 = match name.as_str() {
+        "DIFF" => |first, (any, _)| first & !any,
+        "DIFF1" => |first, (any, _)| !first & any,
+        "ANDOR" => |first, (any, _)| first & any,
+        _ => |first, (any, several)| (first ^ any) & !several,
+    };
+    result.resize(others.len(), 0);
+    result.iter_mut().zip(others).for_each(|(byte, others)| *byte = combine(*byte, others));
+    store(ctx, args.at(2), &result);
+    match (ctx.effects.dirty(), result.is_empty()) {
+        (0, _) => {}
+        (_, true) => ctx.effects.replicate(&[b"DEL", args.at(2)]),
+        (_, false) => ctx.effects.replicate(&[b"SET", args.at(2), &result]),
+    }
+    Ok(())
+}
+
+/// Stores the result of BITOP, and replies with its length. An empty result removes the key.
+fn store(ctx: &mut Ctx<'_>, key: &[u8], result: &[u8]) {
+    let at = ctx.at();
     if !result.is_empty() {
-        ctx.keyspace.set_str(at, key, &result, Expire::Never);
+        ctx.keyspace.set_str(at, key, result, Expire::Never);
         ctx.effects.changed(1);
     } else if ctx.keyspace.remove(at, key) {
         ctx.effects.changed(1);
     }
     ctx.reply.count(result.len());
-    Ok(())
 }
 
 #[cfg(test)]

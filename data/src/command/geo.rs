@@ -1,7 +1,8 @@
 //! Commands on places: sorted sets whose scores are geohashes.
 
 use super::decimal::trimmed;
-use super::geohash::{Place, Shape};
+use super::geohash::{Place, Shape, scores_within};
+use super::polygon::Polygon;
 use super::spec::data_commands;
 use super::zranges::store_members;
 use super::zsets::zadd;
@@ -154,6 +155,8 @@ enum Order {
 struct Query<'a> {
     centre: Option<Centre>,
     shape: Option<Shape>,
+    /// The area, in place of a centre and a shape.
+    polygon: Option<Polygon>,
     /// The unit of distances, in metres.
     unit: f64,
     order: Option<Order>,
@@ -172,6 +175,7 @@ impl<'a> Query<'a> {
         let mut query = Self {
             centre: None,
             shape: None,
+            polygon: None,
             unit: 1.0,
             order: None,
             count: None,
@@ -282,7 +286,18 @@ impl<'a> Query<'a> {
         set: Option<&ZSet>,
     ) -> Result<usize, CommandError> {
         let (centre, shape) = (self.centre, self.shape);
-        if args.is(index, "FROMMEMBER") && left > 0 && !matches!(centre, Some(Centre::Given(_))) {
+        if args.is(index, "BYPOLYGON") && left > 1 && centre.is_none() && shape.is_none() {
+            let count =
+                args.integer(index + 1).map_err(|_| CommandError::text("ERR invalid number of vertices"))?;
+            let count = usize::try_from(count).ok().filter(|count| (3..=(left - 1) / 2).contains(count));
+            let count =
+                count.ok_or(CommandError::text("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices"))?;
+            let corners = (0..count).map(|corner| place(args, index + 2 + 2 * corner));
+            self.polygon = Some(Polygon(corners.collect::<Result<_, _>>()?));
+            Ok(2 + 2 * count)
+        } else if self.polygon.is_some() {
+            Err(CommandError::Syntax)
+        } else if args.is(index, "FROMMEMBER") && left > 0 && !matches!(centre, Some(Centre::Given(_))) {
             self.read_member(set, args.at(index + 1))?;
             Ok(2)
         } else if args.is(index, "FROMLONLAT") && left > 1 && !matches!(centre, Some(Centre::Member(_))) {
@@ -306,9 +321,9 @@ impl<'a> Query<'a> {
         let text = if self.store.is_some() && (self.with_distance || self.with_hash || self.with_place) {
             let what = if searches { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             format!("ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
-        } else if searches && self.centre.is_none() {
+        } else if searches && self.centre.is_none() && self.polygon.is_none() {
             format!("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
-        } else if searches && self.shape.is_none() {
+        } else if searches && self.shape.is_none() && self.polygon.is_none() {
             format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
         } else if self.any && self.count.is_none() {
             "ERR the ANY argument requires COUNT argument".into()
@@ -320,20 +335,30 @@ impl<'a> Query<'a> {
 
     /// Returns the members found, in the requested order.
     fn run(&self, set: &ZSet) -> Vec<Found> {
-        let (Some(Centre::Given(centre) | Centre::Member(Some(centre))), Some(shape)) =
-            (self.centre, self.shape)
-        else {
-            return Vec::new();
-        };
+        match (&self.polygon, self.centre, self.shape) {
+            (Some(polygon), ..) => {
+                let centre = polygon.centre();
+                let reach = |place| polygon.contains(place).then(|| centre.distance(place));
+                self.find(set, scores_within(polygon.bounds()), reach)
+            }
+            (None, Some(Centre::Given(centre) | Centre::Member(Some(centre))), Some(shape)) => {
+                self.find(set, shape.scores(centre), |place| shape.reach(centre, place))
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Searches these ranges of scores. `reach` returns the distance of a place that is within the area.
+    fn find(&self, set: &ZSet, scores: Vec<(f64, f64)>, reach: impl Fn(Place) -> Option<f64>) -> Vec<Found> {
         let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
-        let places = shape.scores(centre).into_iter().flat_map(|(from, to)| {
+        let places = scores.into_iter().flat_map(|(from, to)| {
             let positions =
                 set.partition_point(|score, _| score < from)..set.partition_point(|score, _| score < to);
             set.range(positions)
         });
         let found = places.filter_map(|(score, member)| {
             let place = Place::of_score(score);
-            let distance = shape.reach(centre, place)?;
+            let distance = reach(place)?;
             Some(Found { member: member.into(), score, place, distance })
         });
         let mut found: Vec<Found> = found.take(enough).collect();
@@ -393,7 +418,8 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
     let score = |found: &Found| if query.store_distances { found.distance / query.unit } else { found.score };
     let members: Vec<(f64, &[u8])> = found.iter().map(|found| (score(found), &*found.member)).collect();
     store_members(ctx, target, &members);
-    if query.count.is_some() && !members.is_empty() {
+    // A Redis knows no polygons.
+    if query.polygon.is_some() && ctx.effects.dirty() > 0 || query.count.is_some() && !members.is_empty() {
         replicate_chosen(ctx, target, &members);
     }
     Ok(())

@@ -157,6 +157,20 @@ impl Cell {
     }
 }
 
+/// The score ranges of a few cells that cover the box between its south-western and its north-eastern corner.
+pub(super) fn scores_within((least, greatest): (Place, Place)) -> Vec<(f64, f64)> {
+    /// The most cells in each direction.
+    const SIDE: u32 = 4;
+    let corners = |steps| (Cell::of(least, LATITUDES, steps), Cell::of(greatest, LATITUDES, steps));
+    let are_few = |(from, to): &(Cell, Cell)| {
+        to.longitude - from.longitude < SIDE && to.latitude - from.latitude < SIDE
+    };
+    let Some((from, to)) = (1..=STEPS).rev().map(corners).find(are_few) else { return Vec::new() };
+    let column =
+        |longitude| (from.latitude..=to.latitude).map(move |latitude| Cell { longitude, latitude, ..from });
+    (from.longitude..=to.longitude).flat_map(column).map(Cell::scores).collect()
+}
+
 /// The area of a search around its centre. Sizes are in metres.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {

@@ -10,6 +10,8 @@ use crate::keyspace::value::Str;
 data_commands! { HyperLogLog;
     "pfadd" -2 [WRITE DENYOOM FAST] KeySpec::FIRST, "2.8.9", pfadd, "Adds elements to a HyperLogLog key. Creates the key if it doesn't exist.";
     "pfcount" -2 [READONLY] KeySpec::ALL, "2.8.9", pfcount, "Returns the approximated cardinality of the set(s) observed by the HyperLogLog key(s).";
+    "pfdebug" 3 [WRITE DENYOOM ADMIN] KeySpec::Range { first: 2, last: 2, step: 1 }, "2.8.9", pfdebug, "Shows the registers of a HyperLogLog, or makes it dense.";
+    "pfselftest" 1 [ADMIN] KeySpec::None, "2.8.9", pfselftest, "Checks the forms and the estimate of HyperLogLogs.";
     "pfmerge" -2 [WRITE DENYOOM] KeySpec::ALL, "2.8.9", pfmerge, "Merges one or more HyperLogLog values into a single key.";
 }
 
@@ -276,6 +278,71 @@ fn merged(ctx: &mut Ctx<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), Comman
 fn pfcount(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (registers, _) = merged(ctx, args.from(1))?;
     ctx.reply.integer(i64::try_from(estimate(&registers)).unwrap_or(i64::MAX));
+    Ok(())
+}
+
+/// `PFDEBUG GETREG | DECODE | ENCODING | TODENSE key`
+fn pfdebug(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (at, key) = (ctx.at(), args.at(2));
+    let bytes =
+        ctx.keyspace.read_str(at, key)?.ok_or(CommandError::text("ERR The specified key does not exist"))?;
+    let sketch = Sketch::of(bytes)?;
+    let is_sparse = matches!(sketch, Sketch::Sparse(_));
+    match (args.at(1).to_ascii_lowercase().as_slice(), sketch) {
+        (b"encoding", _) => ctx.reply.simple(if is_sparse { "sparse" } else { "dense" }),
+        (b"decode", Sketch::Dense(_)) => return Err(CommandError::text("ERR HLL encoding is not sparse")),
+        (b"decode", Sketch::Sparse(body)) => {
+            let runs = Runs(body).map(|run| match run {
+                (0, len @ ..=64) => format!("z:{len}"),
+                (0, len) => format!("Z:{len}"),
+                (value, len) => format!("v:{value},{len}"),
+            });
+            ctx.reply.bulk(runs.collect::<Vec<_>>().join(" ").as_bytes());
+        }
+        (name @ (b"getreg" | b"todense"), _) => {
+            let registers = sketch.registers()?;
+            if is_sparse {
+                ctx.keyspace.set_str(at, key, &dense(&registers), Expire::Keep);
+                ctx.effects.changed(1);
+            }
+            if name == b"todense" {
+                ctx.reply.one_or_zero(is_sparse);
+            } else {
+                ctx.reply.array(registers.len());
+                registers.into_iter().for_each(|register| ctx.reply.integer(register.into()));
+            }
+        }
+        _ => {
+            let name = String::from_utf8_lossy(args.at(1));
+            return Err(CommandError::text(format!("ERR Unknown PFDEBUG subcommand '{name}'")));
+        }
+    }
+    Ok(())
+}
+
+/// Checks with growing numbers of elements that both forms keep the registers, and that the estimate is near.
+fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
+    let mut registers = vec![0; REGISTERS];
+    for count in 1..=100_000_u64 {
+        let (index, rank) = place(&count.to_le_bytes());
+        registers.get_mut(index).into_iter().for_each(|register| *register = rank.max(*register));
+        if count != 10_u64.pow(count.ilog10()) {
+            continue;
+        }
+        for bytes in sparse(&registers).into_iter().chain([dense(&registers)]) {
+            if Sketch::of(&bytes)?.registers()? != registers {
+                return Err(CommandError::text(format!(
+                    "TESTFAILED the registers of {count} elements are not kept"
+                )));
+            }
+        }
+        if estimate(&registers).abs_diff(count) > count.div_ceil(20) {
+            return Err(CommandError::text(format!(
+                "TESTFAILED the estimate of {count} elements is too far off"
+            )));
+        }
+    }
+    ctx.reply.ok();
     Ok(())
 }
 

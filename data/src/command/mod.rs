@@ -24,6 +24,7 @@ mod hyperloglog;
 mod keys;
 mod lcs;
 mod lists;
+mod polygon;
 mod sample;
 mod scan;
 mod sets;

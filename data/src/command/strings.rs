@@ -17,6 +17,7 @@ data_commands! { String;
     "getdel" 2 [WRITE FAST LOOKUP] KeySpec::FIRST, "6.2.0", getdel, "Returns the string value of a key after deleting the key.";
     "delifeq" 3 [WRITE FAST] KeySpec::FIRST, "8.4.0", delifeq, "Deletes a key if its string value is the given one.";
     "getex" -2 [WRITE FAST LOOKUP] KeySpec::FIRST, "6.2.0", getex, "Returns the string value of a key after setting its expiration time.";
+    "delex" -2 [WRITE FAST] KeySpec::FIRST, "8.4.0", delex, "Deletes a key, or only if it has or has not a given value.";
     "mget" -2 [READONLY FAST] KeySpec::ALL, "1.0.0", mget, "Atomically returns the string values of one or more keys.";
     "mset" -3 [WRITE DENYOOM] PAIRS, "1.0.1", mset, "Atomically creates or modifies the string values of one or more keys.";
     "msetnx" -3 [WRITE DENYOOM] PAIRS, "1.0.1", msetnx, "Atomically modifies the string values of one or more keys only when all keys don't exist.";
@@ -89,7 +90,7 @@ fn is_moment_option(args: Args<'_>, index: usize) -> bool {
 struct SetOptions {
     nx: bool,
     xx: bool,
-    /// IFEQ: the index of the value that the key must have.
+    /// IFEQ and IFNE: the index of the value that the key must have, or must not have.
     equal: Option<usize>,
     get: bool,
     ttl: Ttl,
@@ -104,7 +105,11 @@ impl SetOptions {
                 options.nx = true;
             } else if args.is(index, "XX") && !options.nx && options.equal.is_none() {
                 options.xx = true;
-            } else if args.is(index, "IFEQ") && !options.nx && !options.xx && index + 1 < args.len() {
+            } else if (args.is(index, "IFEQ") || args.is(index, "IFNE"))
+                && !options.nx
+                && !options.xx
+                && index + 1 < args.len()
+            {
                 index += 1;
                 options.equal = Some(index);
             } else if args.is(index, "GET") {
@@ -153,7 +158,9 @@ fn set(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     let found = (options.nx || options.xx) && ctx.keyspace.find(at, key).is_some();
     let differs = match options.equal {
-        Some(wanted) => ctx.keyspace.read_str(at, key)? != Some(args.at(wanted)),
+        Some(index) => {
+            (ctx.keyspace.read_str(at, key)? == Some(args.at(index))) == args.is(index - 1, "IFNE")
+        }
         None => false,
     };
     if (options.nx && found) || (options.xx && !found) || differs {
@@ -241,6 +248,28 @@ fn delifeq(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         delete(ctx, args.at(1));
     }
     ctx.reply.one_or_zero(equal);
+    Ok(())
+}
+
+/// `DELEX key [IFEQ value | IFNE value]`
+fn delex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    if ![2, 4].contains(&args.len()) {
+        return Err(CommandError::Arity("delex".to_owned()));
+    }
+    let deletes = match ctx.keyspace.find(ctx.at(), args.at(1)).map(|entry| entry.value.string()) {
+        None => false,
+        Some(_) if args.len() == 2 => true,
+        Some(None) => {
+            return Err(CommandError::text("ERR Key should be of string type if conditions are specified"));
+        }
+        Some(Some(value)) if args.is(2, "IFEQ") => value == args.at(3),
+        Some(Some(value)) if args.is(2, "IFNE") => value != args.at(3),
+        Some(Some(_)) => return Err(CommandError::text("ERR Invalid condition. Use IFEQ or IFNE")),
+    };
+    if deletes {
+        delete(ctx, args.at(1));
+    }
+    ctx.reply.one_or_zero(deletes);
     Ok(())
 }
 

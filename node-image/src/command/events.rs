@@ -134,6 +134,7 @@ pub fn of_written(args: Args<'_>, key: &[u8]) -> Vec<Event> {
         "zmpop" => (Events::ZSET, if args.is(after_keys(1, 1), "min") { "zpopmin" } else { "zpopmax" }),
         "bzmpop" => (Events::ZSET, if args.is(after_keys(2, 1), "min") { "zpopmin" } else { "zpopmax" }),
         "xgroup" => (Events::STREAM, of_group(args)),
+        "xdelex" | "xackdel" => (Events::STREAM, "xdel"),
         "bf.reserve" => (Events::GENERIC, "bloom.reserve"),
         "bf.insert" if !has(2, "items") => (Events::GENERIC, "bloom.reserve"),
         "bf.add" | "bf.madd" | "bf.insert" => (Events::GENERIC, "bloom.add"),

@@ -151,6 +151,17 @@ pub(super) const CONFIG: &[&str] = &[
     "    Rewrite the configuration file.",
 ];
 
+pub(super) const COMMANDLOG: &[&str] = &[
+    "COMMANDLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "GET <count> (SLOW|LARGE-REQUEST|LARGE-REPLY)",
+    "    Return the latest <count> entries of a log (-1 for all). They are those of SLOWLOG,",
+    "    with bytes in place of microseconds for large requests and replies.",
+    "LEN (SLOW|LARGE-REQUEST|LARGE-REPLY)",
+    "    Return the number of entries of a log.",
+    "RESET (SLOW|LARGE-REQUEST|LARGE-REPLY)",
+    "    Empty a log.",
+];
+
 pub(super) const SLOWLOG: &[&str] = &[
     "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "GET [<count>]",
@@ -290,4 +301,6 @@ pub(super) const SCRIPT: &[&str] = &[
     "    Kill the currently executing Lua script.",
     "LOAD <script>",
     "    Load a script into the scripts cache without executing it.",
+    "SHOW <sha1>",
+    "    Return the text of a script in the cache.",
 ];

@@ -1,10 +1,10 @@
-//! Commands that show what a node does and holds: SLOWLOG, LATENCY, MONITOR, MEMORY, MODULE.
+//! Commands that show what a node does and holds: SLOWLOG, COMMANDLOG, LATENCY, MONITOR, MEMORY, MODULE.
 
 mod latency;
 mod memory;
 
 use super::{Args, CommandError, CommandResult, Flags, Group, KeySpec, help};
-use crate::server::{ClientKey, Server, ServerCommand, row};
+use crate::server::{ClientKey, Excess, Server, ServerCommand, row};
 
 /// The part of the command table that is about observing the server.
 pub const COMMANDS: &[ServerCommand] = &[
@@ -16,6 +16,15 @@ pub const COMMANDS: &[ServerCommand] = &[
         "2.2.12",
         "A container for slow log commands.",
         slowlog,
+    ),
+    row(
+        Group::Server,
+        "commandlog",
+        -2,
+        Flags::ADMIN.union(Flags::LOADING).union(Flags::STALE).union(Flags::PLAIN),
+        "8.1.0",
+        "A container for the logs of slow and of large commands.",
+        commandlog,
     ),
     row(
         Group::Server,
@@ -63,26 +72,14 @@ fn slowlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"get" if args.len() <= 3 => {
             let count = if args.len() == 3 { entries(args)? } else { SHOWN };
-            let entries = server.counters.slow_log().latest(count);
-            let mut reply = server.reply(key);
-            reply.array(entries.len());
-            for slow in &entries {
-                reply.array(6);
-                for number in [slow.id.into(), slow.unix_seconds.into(), slow.took.as_micros()] {
-                    reply.integer(i64::try_from(number).unwrap_or(i64::MAX));
-                }
-                reply.array(slow.args.len());
-                slow.args.iter().for_each(|arg| reply.bulk(arg));
-                reply.bulk(slow.address.as_bytes());
-                reply.bulk(slow.name.as_bytes());
-            }
+            reply_entries(server, key, Excess::Time, count);
         }
         b"len" if args.len() == 2 => {
-            let count = server.counters.slow_log().entries.len();
+            let count = server.counters.log_mut(Excess::Time).entries.len();
             server.reply(key).count(count);
         }
         b"reset" if args.len() == 2 => {
-            server.counters.reset_slow_log();
+            server.counters.log_mut(Excess::Time).entries.clear();
             server.reply(key).ok();
         }
         b"help" => help::reply(&mut server.reply(key), args.len(), help::SLOWLOG)?,
@@ -97,6 +94,51 @@ fn slowlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
         _ => return Err(help::unknown(args)),
     }
     Ok(())
+}
+
+fn commandlog(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    let excess = match args.at(args.len() - 1).to_ascii_lowercase().as_slice() {
+        b"slow" => Ok(Excess::Time),
+        b"large-request" => Ok(Excess::Request),
+        b"large-reply" => Ok(Excess::Reply),
+        _ => Err(CommandError::text(
+            "ERR type should be one of the following: slow, large-request, large-reply",
+        )),
+    };
+    match args.at(1).to_ascii_lowercase().as_slice() {
+        b"get" => {
+            let count = entries(args)?;
+            reply_entries(server, key, excess?, count);
+        }
+        b"len" => {
+            let count = server.counters.log_mut(excess?).entries.len();
+            server.reply(key).count(count);
+        }
+        b"reset" => {
+            server.counters.log_mut(excess?).entries.clear();
+            server.reply(key).ok();
+        }
+        b"help" => help::reply(&mut server.reply(key), args.len(), help::COMMANDLOG)?,
+        _ => return Err(help::unknown(args)),
+    }
+    Ok(())
+}
+
+/// Replies with the latest `count` entries of a log.
+fn reply_entries(server: &mut Server, key: ClientKey, excess: Excess, count: usize) {
+    let entries = server.counters.log_mut(excess).latest(count);
+    let mut reply = server.reply(key);
+    reply.array(entries.len());
+    for entry in &entries {
+        reply.array(6);
+        for number in [entry.id, entry.unix_seconds, entry.amount] {
+            reply.integer(i64::try_from(number).unwrap_or(i64::MAX));
+        }
+        reply.array(entry.args.len());
+        entry.args.iter().for_each(|arg| reply.bulk(arg));
+        reply.bulk(entry.address.as_bytes());
+        reply.bulk(entry.name.as_bytes());
+    }
 }
 
 /// The requested number of entries; -1 means all.

@@ -140,6 +140,14 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             server.reply(key).bulk(digest.to_string().as_bytes());
         }
         (b"load", _) => return arity("load"),
+        (b"show", _) => {
+            let scripts = server.scripts()?;
+            let text = Digest::parse(args.at(2))
+                .and_then(|digest| scripts.text(&digest))
+                .ok_or_else(unknown)?
+                .to_vec();
+            server.reply(key).bulk(&text);
+        }
         (b"exists", 3..) => {
             let scripts = server.scripts()?;
             let known = |text: &&[u8]| Digest::parse(text).is_some_and(|digest| scripts.knows(&digest));

@@ -16,6 +16,25 @@ use crate::server::{EndpointType, Patience};
 /// The time after which Kubernetes Services no longer send clients to a pod that is being deleted.
 const LINGER: Duration = Duration::from_millis(2500);
 
+/// Which commands a log of large ones gets.
+#[derive(Clone, Copy, Debug)]
+pub struct LargeLog {
+    /// Commands with more bytes than this are logged.
+    pub above: usize,
+    /// How many entries the log keeps.
+    pub entries: usize,
+}
+
+impl LargeLog {
+    fn new(settings: &Settings, above: &str, entries: &str) -> Self {
+        let number = |name| match settings.get(name) {
+            Some(Value::Integer(number)) => usize::try_from(*number).unwrap_or(usize::MAX), // -1 means never
+            _ => usize::MAX,
+        };
+        Self { above: number(above), entries: number(entries) }
+    }
+}
+
 /// The directives in the form that the data thread needs.
 #[derive(Clone, Debug)]
 pub struct Tunables {
@@ -95,6 +114,10 @@ pub struct Tunables {
     pub longest_script: Option<Duration>,
     /// Which commands are timed and logged as slow.
     pub slow: Timing,
+    /// `commandlog-request-larger-than` and `commandlog-large-request-max-len`.
+    pub large_requests: LargeLog,
+    /// `commandlog-reply-larger-than` and `commandlog-large-reply-max-len`.
+    pub large_replies: LargeLog,
     /// `notify-keyspace-events`; empty if there are no notifications.
     pub events: Events,
     /// `kv-rdb-dialect`.
@@ -167,6 +190,16 @@ impl Tunables {
             },
             longest_script: some(Duration::from_millis(settings.number("busy-reply-threshold"))),
             slow: Timing::new(settings),
+            large_requests: LargeLog::new(
+                settings,
+                "commandlog-request-larger-than",
+                "commandlog-large-request-max-len",
+            ),
+            large_replies: LargeLog::new(
+                settings,
+                "commandlog-reply-larger-than",
+                "commandlog-large-reply-max-len",
+            ),
             events: events(settings.text("notify-keyspace-events")),
             tracked_keys: count("tracking-table-max-keys"),
             dialect: if settings.text("kv-rdb-dialect") == "valkey" {

@@ -71,7 +71,7 @@ impl fmt::Display for Digest {
 #[derive(Debug)]
 struct Script {
     program: Program,
-    bytes: usize,
+    text: Box<[u8]>,
     /// The flags in its first line (`#!lua flags=no-writes`), if there is one.
     flags: Option<ScriptFlags>,
     /// The script was loaded by `SCRIPT LOAD`, so it stays.
@@ -162,6 +162,12 @@ impl Scripts {
         self.known.get(digest).and_then(|script| script.flags)
     }
 
+    /// The text of a script, if it is known.
+    #[must_use]
+    pub fn text(&self, digest: &Digest) -> Option<&[u8]> {
+        self.known.get(digest).map(|script| &*script.text)
+    }
+
     /// Compiles a script, unless it is known already. With `keep` it stays until all scripts are deleted.
     ///
     /// # Errors
@@ -189,7 +195,7 @@ impl Scripts {
         let (body, flags) = header::of_script(text)?;
         let program = self.machine.compile(body)?;
         self.bytes += text.len();
-        self.known.insert(digest, Script { program, bytes: text.len(), flags, kept: keep });
+        self.known.insert(digest, Script { program, text: text.into(), flags, kept: keep });
         if !keep {
             self.passing.push_back(digest);
         }
@@ -198,7 +204,7 @@ impl Scripts {
 
     fn forget(&mut self, digest: &Digest) {
         if let Some(script) = self.known.remove(digest) {
-            self.bytes -= script.bytes;
+            self.bytes -= script.text.len();
             self.machine.forget(script.program);
         }
     }

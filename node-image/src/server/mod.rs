@@ -36,6 +36,7 @@ pub use connections::memory::{Peaks, Totals};
 pub use counters::latency::Samples;
 pub use counters::stats::Stats;
 pub use counters::tally::Tally;
+pub use counters::watching::Excess;
 pub(crate) use execution::handler::row;
 pub use execution::handler::{ServerCommand, ServerHandler};
 pub use execution::pubsub::{PubSub, Scope};

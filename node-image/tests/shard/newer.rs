@@ -1,7 +1,7 @@
 //! Commands and options that are newer than the Redis that the others are compared with.
 
-use crate::support::Process;
-use crate::support::wire::transcript;
+use crate::support::wire::{Wire, expect, transcript};
+use crate::support::{Process, until};
 
 #[test]
 fn they_do_what_valkey_9_and_redis_8_say() {
@@ -39,4 +39,72 @@ fn they_do_what_valkey_9_and_redis_8_say() {
     let expected: Vec<_> = script.lines().map(str::trim).collect();
     let commands: Vec<_> = expected.iter().map(|line| line.split_once(" -> ").unwrap().0).collect();
     assert_eq!(transcript(&Process::node(&[]), &commands.join("\n")), expected);
+}
+
+#[test]
+fn additions_of_redis_8_and_valkey_9_are_replicated_as_older_commands() {
+    let script = r#"SET a 3 -> +OK
+        SET b 6 -> +OK
+        SET c 55 -> +OK
+        BITOP DIFF d a b -> :1
+        BITCOUNT d -> :1
+        BITOP DIFF1 d a b c -> :2
+        GET d -> "\x045"
+        BITOP ANDOR d a b -> :1
+        GET d -> "2"
+        BITOP ONE d a b c -> :2
+        GET d -> "\x005"
+        BITOP DIFF d a -> -ERR BITOP DIFF must be called with at least two source keys.
+        SET a 4 IFNE 3 -> $-1
+        SET new 1 IFNE 3 -> +OK
+        DELEX a IFNE 3 -> :0
+        DELEX a IFEQ 3 -> :1
+        DELEX b -> :1
+        XADD s 1 f v -> "1-0"
+        XADD s 2 f v -> "2-0"
+        XADD s KEEPREF MAXLEN ~ 9 3 f v -> "3-0"
+        XGROUP CREATE s g 0 -> +OK
+        XGROUP CREATE s h 2 -> +OK
+        XREADGROUP GROUP g c COUNT 2 STREAMS s > -> *[*["s" *[*["1-0" *["f" "v"]] *["2-0" *["f" "v"]]]]]
+        XDELEX s ACKED IDS 2 1 3 -> *[:2 :2]
+        XACKDEL s g ACKED IDS 2 1 3 -> *[:1 :-1]
+        XDELEX s DELREF IDS 2 2 2 -> *[:1 :-1]
+        XPENDING s g - + 9 -> *[]
+        GEOADD places 10 50 in 12 50 out 10.5 50.5 far -> :3
+        GEOSEARCH places BYPOLYGON 3 9 49 11.5 49 10.5 51 ASC -> *["in" "far"]
+        GEOSEARCHSTORE found places BYPOLYGON 4 -180 -85 180 -85 180 85 -180 85 -> :3
+        GEOSEARCH places BYPOLYGON 3 9 49 11 49 -> -ERR GEOSEARCH BYPOLYGON must have at least 3 vertices
+        PFADD p a -> :1
+        PFDEBUG DECODE p -> "Z:12711 v:2,1 Z:3672"
+        DEL p -> :1
+        PFSELFTEST -> +OK
+        SCRIPT LOAD return(1) -> "930269f31393d0be681588b6ab08dccee7d6bb67"
+        SCRIPT SHOW 930269f31393d0be681588b6ab08dccee7d6bb67 -> "return(1)""#;
+    let debug = ["--enable-debug-command", "yes"];
+    let node = Process::node(&debug);
+    let redis = Process::redis(&[&debug[..], &["--replicaof", "127.0.0.1", &node.port_text()]].concat());
+    until("Redis follows", || redis.info("master_link_status") == "up");
+    expect(&node, script);
+    let digest = |server| Wire::connect(server).run("DEBUG DIGEST");
+    until("Redis has the same", || digest(&redis) == digest(&node));
+}
+
+#[test]
+fn large_requests_and_replies_are_logged() {
+    let node =
+        Process::node(&["--commandlog-request-larger-than", "100", "--commandlog-reply-larger-than", "100"]);
+    let mut client = Wire::connect(&node);
+    client.run(&format!("SET k {}", "v".repeat(100)));
+    client.run("GET k");
+    client.run("STRLEN k");
+    assert_eq!(
+        [client.run("COMMANDLOG LEN large-request"), client.run("COMMANDLOG LEN large-reply")],
+        [":1", ":1"]
+    );
+    assert!(client.run("COMMANDLOG GET 1 large-reply").contains(r#" :108 *["GET" "k"] "#));
+    assert!(client.run("COMMANDLOG GET -1 large-request").contains(r#" :128 *["SET" "k" "#));
+    assert_eq!(
+        [client.run("COMMANDLOG RESET large-request"), client.run("COMMANDLOG LEN large-request")],
+        ["+OK", ":0"]
+    );
 }

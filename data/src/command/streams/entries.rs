@@ -67,13 +67,15 @@ impl Trimming {
 struct Options {
     trimming: Option<Trimming>,
     must_exist: bool,
+    /// `KEEPREF`, which is what trimming does anyway. Older servers do not know the word, so it is not replicated.
+    names_references: bool,
     /// The index of the argument that is the ID, and what it means.
     id: Option<(usize, NewId)>,
 }
 
 impl Options {
     fn parse(args: Args<'_>, adds: bool, obeys: bool) -> Result<Self, CommandError> {
-        let mut options = Self { trimming: None, must_exist: false, id: None };
+        let mut options = Self { trimming: None, must_exist: false, names_references: false, id: None };
         let (mut limit, mut index) = (None, 2);
         while index < args.len() && options.id.is_none() {
             let more = index + 1 < args.len();
@@ -98,6 +100,8 @@ impl Options {
                 index += 1;
                 let most = usize::try_from(args.integer(index)?);
                 limit = Some(most.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
+            } else if args.is(index, "KEEPREF") {
+                options.names_references = true;
             } else if adds && args.is(index, "NOMKSTREAM") {
                 options.must_exist = true;
             } else if adds {
@@ -183,7 +187,7 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     })?;
     ctx.effects.changed(1);
     reply_id(&mut ctx.reply, id);
-    let roughly = options.trimming.is_some_and(|trimming| trimming.roughly);
+    let roughly = options.names_references || options.trimming.is_some_and(|trimming| trimming.roughly);
     if roughly || !matches!(new_id, NewId::Given(_)) {
         // Replicas and the file get the exact length after an approximate trim. They then have the same entries,
         // because the oldest are removed first.
@@ -201,14 +205,15 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 /// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
 pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let Some(trimming) = Options::parse(args, false, ctx.settings.obeys)?.trimming else {
+    let options = Options::parse(args, false, ctx.settings.obeys)?;
+    let Some(trimming) = options.trimming else {
         return Err(CommandError::Syntax);
     };
     let (at, key) = (ctx.at(), args.at(1));
     let trimmed = ctx.keyspace.modify(at, key, |stream: &mut Stream| (trimming.run(stream), stream.len()))?;
     let (trimmed, len) = trimmed.unwrap_or_default();
     ctx.effects.changed(trimmed);
-    if trimming.roughly && trimmed > 0 {
+    if (trimming.roughly || options.names_references) && trimmed > 0 {
         let mut digits = itoa::Buffer::new();
         ctx.effects.replicate(&[b"XTRIM", key, b"MAXLEN", b"=", digits.format(len).as_bytes()]);
     }

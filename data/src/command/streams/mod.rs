@@ -5,6 +5,7 @@ mod entries;
 mod groups;
 mod info;
 mod read;
+mod references;
 
 use super::spec::data_commands;
 use super::{CommandError, KeySpec};
@@ -17,6 +18,8 @@ data_commands! { Stream;
     "xadd" -5 [WRITE DENYOOM FAST] KeySpec::FIRST, "5.0.0", entries::xadd, "Appends a new message to a stream. Creates the key if it doesn't exist.";
     "xtrim" -4 [WRITE] KeySpec::FIRST, "5.0.0", entries::xtrim, "Deletes messages from the beginning of a stream.";
     "xdel" -3 [WRITE FAST] KeySpec::FIRST, "5.0.0", entries::xdel, "Returns the number of messages after removing them from a stream.";
+    "xdelex" -5 [WRITE FAST] KeySpec::FIRST, "8.2.0", references::xdelex, "Deletes entries of a stream, with regard to the groups that refer to them.";
+    "xackdel" -6 [WRITE FAST] KeySpec::FIRST, "8.2.0", references::xackdel, "Acknowledges entries of a stream for a group, and deletes them.";
     "xrange" -4 [READONLY] KeySpec::FIRST, "5.0.0", entries::xrange, "Returns the messages from a stream within a range of IDs.";
     "xrevrange" -4 [READONLY] KeySpec::FIRST, "5.0.0", entries::xrevrange, "Returns the messages from a stream within a range of IDs in reverse order.";
     "xlen" 2 [READONLY FAST] KeySpec::FIRST, "5.0.0", entries::xlen, "Returns the number of messages in a stream.";

@@ -101,6 +101,10 @@ subcommands! {
     "command|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "command|info" -2 [LOADING STALE PLAIN] "2.8.13", "Returns arity, flags, keys and categories of commands.";
     "command|list" -2 [LOADING STALE PLAIN] "7.0.0", "Returns the names of commands.";
+    "commandlog|get" 4 [ADMIN LOADING STALE PLAIN] "8.1.0", "Returns the latest commands of a log.";
+    "commandlog|help" 2 [LOADING STALE PLAIN] "8.1.0", "Lists the subcommands.";
+    "commandlog|len" 3 [ADMIN LOADING STALE PLAIN] "8.1.0", "Returns how many commands are in a log.";
+    "commandlog|reset" 3 [ADMIN LOADING STALE PLAIN] "8.1.0", "Empties a log.";
     "config|get" -3 [ADMIN LOADING STALE PLAIN] "2.0.0", "Returns directives and their values.";
     "config|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "config|resetstat" 2 [ADMIN LOADING STALE PLAIN] "2.0.0", "Begins to count anew what INFO tells.";
@@ -145,6 +149,7 @@ subcommands! {
     "script|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "script|kill" 2 [PLAIN] "2.6.0", "Ends the script that runs.";
     "script|load" 3 [STALE PLAIN] "2.6.0", "Keeps a script for EVALSHA.";
+    "script|show" 3 [STALE PLAIN] "8.0.0", "Returns the text of a script.";
     "sentinel|ckquorum" 3 [ADMIN STALE PLAIN] "2.8.4", "Returns whether enough nodes answer for an election.";
     "sentinel|failover" 3 [ADMIN STALE PLAIN] "2.8.4", "Has a replica take the place of the master.";
     "sentinel|get-master-addr-by-name" 3 [ADMIN STALE PLAIN] "2.8.4", "Returns the address of a master.";

@@ -9,10 +9,10 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::command::{CommandSpec, KeySpec};
+use crate::command::{Args, CommandSpec, KeySpec};
 use crate::names;
 use crate::resp::{ParseError, Parsed, Reply, Request};
-use crate::server::{Client, ClientKey, Server, User};
+use crate::server::{Client, ClientKey, Excess, Server, User};
 
 /// How many bytes are read from a client at a time. The limit is there so that all clients get a turn.
 const READ_CHUNK: usize = 32 * 1024;
@@ -402,6 +402,9 @@ impl Server {
                     Some(client) if client.is_applied() => self.apply_import(key, &args, bytes),
                     _ => args.is_empty() || self.dispatch(key, *spec, &names::translate(*spec, &args)),
                 };
+                if bytes.len() > self.tunables.large_requests.above && done {
+                    self.log_large_request(key, *spec, &args, bytes.len());
+                }
                 spare = recycle(args);
                 if !done {
                     break 'all self.stop_at(key, used); // held: the request is run again later
@@ -423,6 +426,20 @@ impl Server {
         self.connections.batch = batch;
         self.clients.reclaim_output(key);
         used
+    }
+
+    #[cold]
+    fn log_large_request(
+        &mut self,
+        key: ClientKey,
+        spec: Option<&CommandSpec>,
+        args: &[&[u8]],
+        bytes: usize,
+    ) {
+        if let Some(spec) = spec.filter(|_| self.clients.get(key).is_some_and(|client| !client.is_applied()))
+        {
+            self.log_command(Excess::Request, key, (spec, Args::new(args)), bytes as u64);
+        }
     }
 
     /// Whether the client's next request may run now.

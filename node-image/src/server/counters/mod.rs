@@ -7,7 +7,7 @@ mod metrics;
 pub(super) mod stats;
 pub(super) mod tally;
 mod usage;
-mod watching;
+pub(super) mod watching;
 
 use kv_core::slot::Slot;
 
@@ -17,6 +17,8 @@ use super::{ClientKey, Clock};
 pub(crate) struct Counters {
     /// The log of slow commands.
     slow_log: watching::SlowLog,
+    large_requests: watching::SlowLog,
+    large_replies: watching::SlowLog,
     /// Delays of the data thread.
     latency: latency::Latency,
     /// Clients that receive all commands.
@@ -32,17 +34,14 @@ impl Counters {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
             slow_log: watching::SlowLog::default(),
+            large_requests: watching::SlowLog::default(),
+            large_replies: watching::SlowLog::default(),
             latency: latency::Latency::default(),
             monitors: Vec::new(),
             rates: usage::Rates::new(clock.instant),
             loads: None,
             demand: demand::Demand::new(clock.instant),
         }
-    }
-
-    #[inline]
-    pub(crate) fn slow_log(&self) -> &watching::SlowLog {
-        &self.slow_log
     }
 
     #[inline]
@@ -81,8 +80,12 @@ impl Counters {
         self.latency.reset(names)
     }
 
-    /// Empties the log of slow commands.
-    pub(crate) fn reset_slow_log(&mut self) {
-        self.slow_log.entries.clear();
+    /// The log of commands with this excess.
+    pub(crate) fn log_mut(&mut self, excess: watching::Excess) -> &mut watching::SlowLog {
+        match excess {
+            watching::Excess::Time => &mut self.slow_log,
+            watching::Excess::Request => &mut self.large_requests,
+            watching::Excess::Reply => &mut self.large_replies,
+        }
     }
 }

@@ -1,8 +1,8 @@
-//! Lets people see what the node does: the log of slow commands (SLOWLOG), and all commands as they arrive (MONITOR).
+//! Lets people see what the node does: the logs of slow and of large commands (SLOWLOG, COMMANDLOG), and all commands as they arrive (MONITOR).
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kv_core::directive::{self, Kind};
 
@@ -16,15 +16,26 @@ const MOST_BYTES: usize = 128;
 /// The text in place of secrets.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// A slow command.
+/// What the commands in a log have too much of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Excess {
+    /// Microseconds.
+    Time,
+    /// Bytes of the request.
+    Request,
+    /// Bytes of the reply.
+    Reply,
+}
+
+/// A slow or a large command.
 #[derive(Clone, Debug)]
 pub struct Slow {
     /// The number of the entry. It grows with each one.
     pub id: u64,
     /// When it ran, in Unix seconds.
     pub unix_seconds: u64,
-    /// The duration.
-    pub took: Duration,
+    /// The microseconds or the bytes.
+    pub amount: u64,
     /// The shortened arguments of the command.
     pub args: Vec<Vec<u8>>,
     /// Address of the client.
@@ -33,7 +44,7 @@ pub struct Slow {
     pub name: String,
 }
 
-/// The log of slow commands, with the latest first.
+/// A log of commands, with the latest first.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     /// The entries.
@@ -151,18 +162,44 @@ impl Server {
         if waits {
             return; // it is logged when it has run
         }
+        self.log_command(
+            Excess::Time,
+            key,
+            (spec, args),
+            u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+        );
+    }
+
+    /// Adds a command to a log. `amount` is its microseconds or bytes.
+    #[cold]
+    pub(in crate::server) fn log_command(
+        &mut self,
+        excess: Excess,
+        key: ClientKey,
+        (spec, args): (&CommandSpec, Args<'_>),
+        amount: u64,
+    ) {
+        let most = match excess {
+            Excess::Time => self.tunables.slow.entries,
+            Excess::Request => self.tunables.large_requests.entries,
+            Excess::Reply => self.tunables.large_replies.entries,
+        };
         let client = self.clients.get(key);
-        let log = &mut self.counters.slow_log;
+        // The maps and reports of the operator are large by nature.
+        if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
+            return;
+        }
+        let log = self.counters.log_mut(excess);
         log.entries.push_front(Slow {
             id: log.next_id,
             unix_seconds: self.clock.unix_ms / 1000,
-            took,
+            amount,
             args: shortened(&shown(spec, args)),
             address: client.map(Client::address).unwrap_or_default(),
             name: client.map(|client| client.name.clone()).unwrap_or_default(),
         });
         log.next_id += 1;
-        log.entries.truncate(slow.entries);
+        log.entries.truncate(most);
     }
 
     /// `MONITOR`: shows all commands of other clients to this one, until it disconnects or sends RESET.

@@ -4,7 +4,7 @@ use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, H
 use crate::keyspace::ExpiryMode;
 use crate::resp::Reply;
 use crate::server::gate::admission::Verdict;
-use crate::server::{Blocked, ClientKey, Server};
+use crate::server::{Blocked, ClientKey, Excess, Server};
 
 impl Server {
     /// Runs a client's request. `spec` is the command with the name in the request. Returns false if the request is
@@ -47,7 +47,10 @@ impl Server {
             Verdict::Queue => self.queue(key, spec, args),
             refused => self.reject(key, spec, refused),
         }
-        self.end_reply(key, start);
+        let bytes = self.end_reply(key, start);
+        if bytes > self.tunables.large_replies.above {
+            self.log_command(Excess::Reply, key, (spec, args), bytes as u64);
+        }
         if spec.name != "asking" {
             self.end_asking(key);
         }
@@ -83,11 +86,14 @@ impl Server {
         client.output.len()
     }
 
-    /// Called after the reply to a command, which begins at `start`. Marks the reply if it shows no data.
-    fn end_reply(&mut self, key: ClientKey, start: usize) {
-        if let Some(client) = self.clients.get_mut(key).filter(|client| !client.tells) {
+    /// Called after the reply to a command, which begins at `start`. Marks the reply if it shows no data, and returns
+    /// its length.
+    fn end_reply(&mut self, key: ClientKey, start: usize) -> usize {
+        let Some(client) = self.clients.get_mut(key) else { return 0 };
+        if !client.tells {
             client.note_plain(start);
         }
+        client.output.len().saturating_sub(start)
     }
 
     /// Replies with the error for a refused command. If the command belongs to a transaction, the transaction can no

@@ -167,9 +167,6 @@ impl Server {
 
     fn serve_key(&mut self, arrival: &(usize, Box<[u8]>)) {
         let at = At { db: arrival.0, now: self.clock.unix_ms };
-        self.set_expiry_mode();
-        self.keyspace.expire_if_due(at, &arrival.1);
-        self.replicate_expired(None);
         let mut served = 0;
         while let Some((serial, key)) = self.waits.queues.next(arrival, served) {
             served = serial;

@@ -1,0 +1,130 @@
+//! Deleting entries with regard to the groups that still refer to them: XDELEX and XACKDEL. They are replicated as XACK
+//! and XDEL, because only Redis from 8.2 on knows them.
+
+use std::collections::BTreeMap;
+
+use super::ids;
+use crate::command::data::counted;
+use crate::command::{Args, CommandError, CommandResult, Ctx};
+use crate::keyspace::value::Stream;
+use crate::keyspace::value::stream::StreamId;
+
+/// The replies for one ID.
+const MISSING: i64 = -1;
+const DELETED: i64 = 1;
+const STILL_NEEDED: i64 = 2;
+
+/// What happens to an entry that groups refer to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Policy {
+    /// `KEEPREF`: it is deleted, and stays pending.
+    #[default]
+    Keep,
+    /// `DELREF`: it is deleted, and no longer pending.
+    Drop,
+    /// `ACKED`: it stays until all groups have read and acknowledged it.
+    Wait,
+}
+
+/// Reads `[KEEPREF | DELREF | ACKED] IDS count id ...` from `index` on, in any order.
+fn parse(args: Args<'_>, mut index: usize) -> Result<(Policy, Vec<StreamId>), CommandError> {
+    let (mut policy, mut texts) = (None, None);
+    while index < args.len() {
+        match args.at(index).to_ascii_lowercase().as_slice() {
+            b"keepref" if policy.is_none() => policy = Some(Policy::Keep),
+            b"delref" if policy.is_none() => policy = Some(Policy::Drop),
+            b"acked" if policy.is_none() => policy = Some(Policy::Wait),
+            b"ids" if index + 1 < args.len() => {
+                let count = counted(args, index + 1, "Number of IDs must be a positive integer")?;
+                let too_few =
+                    CommandError::text("ERR The `numids` parameter must match the number of arguments");
+                texts = Some(args.from(index + 2).get(..count).ok_or(too_few)?);
+                index += 1 + count;
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+        index += 1;
+    }
+    Ok((policy.unwrap_or_default(), ids(texts.ok_or(CommandError::Syntax)?)?))
+}
+
+/// What a command has changed in a stream.
+#[derive(Debug, Default)]
+struct Done {
+    /// The entries that are no longer pending, by group.
+    settled: BTreeMap<Vec<u8>, Vec<StreamId>>,
+    deleted: Vec<StreamId>,
+}
+
+impl Done {
+    /// Acknowledges an entry. Returns whether it was pending.
+    fn settle(&mut self, stream: &mut Stream, group: &[u8], id: StreamId) -> bool {
+        let was_pending = stream.change_group(group, |group| group.settle(id)) == Some(true);
+        if was_pending {
+            self.settled.entry(group.to_vec()).or_default().push(id);
+        }
+        was_pending
+    }
+
+    /// Deletes an entry if the policy allows it. Returns the reply.
+    fn delete(&mut self, stream: &mut Stream, policy: Policy, id: StreamId) -> i64 {
+        if policy == Policy::Wait
+            && stream.groups().any(|(_, it)| it.last < id || it.pending().contains_key(&id))
+        {
+            return STILL_NEEDED;
+        }
+        if policy == Policy::Drop {
+            let holders = stream.groups().filter(|(_, group)| group.pending().contains_key(&id));
+            let holders: Vec<Vec<u8>> = holders.map(|(name, _)| name.to_vec()).collect();
+            holders.iter().for_each(|name| _ = self.settle(stream, name, id));
+        }
+        let existed = stream.delete(id);
+        self.deleted.extend(existed.then_some(id));
+        if existed { DELETED } else { MISSING }
+    }
+}
+
+/// Runs `each` for all IDs if the stream exists, replies with the results, and replicates the changes.
+fn run(
+    ctx: &mut Ctx<'_>,
+    key: &[u8],
+    ids: &[StreamId],
+    each: impl Fn(&mut Done, &mut Stream, StreamId) -> i64,
+) -> CommandResult {
+    let mut done = Done::default();
+    let outcomes = ctx.keyspace.modify(ctx.at(), key, |stream: &mut Stream| {
+        ids.iter().map(|id| each(&mut done, stream, *id)).collect()
+    })?;
+    ctx.reply.array(ids.len());
+    outcomes
+        .unwrap_or_else(|| vec![MISSING; ids.len()])
+        .into_iter()
+        .for_each(|outcome| ctx.reply.integer(outcome));
+    let mut replicate = |head: &[&[u8]], ids: &[StreamId]| {
+        let texts: Vec<_> = ids.iter().map(|id| id.text()).collect();
+        ctx.effects.changed(ids.len());
+        ctx.effects
+            .replicate(&head.iter().copied().chain(texts.iter().map(|text| &**text)).collect::<Vec<_>>());
+    };
+    done.settled.iter().for_each(|(group, ids)| replicate(&[b"XACK", key, group], ids));
+    if !done.deleted.is_empty() {
+        replicate(&[b"XDEL", key], &done.deleted);
+    }
+    Ok(())
+}
+
+/// `XDELEX key [KEEPREF | DELREF | ACKED] IDS count id ...`
+pub(super) fn xdelex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (policy, ids) = parse(args, 2)?;
+    run(ctx, args.at(1), &ids, |done, stream, id| done.delete(stream, policy, id))
+}
+
+/// `XACKDEL key group [KEEPREF | DELREF | ACKED] IDS count id ...`
+pub(super) fn xackdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (policy, ids) = parse(args, 3)?;
+    run(ctx, args.at(1), &ids, |done, stream, id| match done.settle(stream, args.at(2), id) {
+        // An entry that was pending counts as deleted, even if it had gone before.
+        true => done.delete(stream, policy, id).max(DELETED),
+        false => MISSING,
+    })
+}
