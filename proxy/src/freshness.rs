@@ -27,9 +27,10 @@ pub struct History {
 }
 
 impl History {
-    /// Adds the answer to a question that left at `asked`.
-    pub fn note(&mut self, asked: Micros, replid: &str, offset: u64) {
-        if self.replid != replid || self.offsets.back().is_some_and(|last| last.1 > offset) {
+    /// Adds the answer to a question that left at `asked`. Returns whether the master's history is still the same.
+    pub fn note(&mut self, asked: Micros, replid: &str, offset: u64) -> bool {
+        let goes_on = self.replid == replid && self.offsets.back().is_none_or(|last| last.1 <= offset);
+        if !goes_on {
             *self = Self { replid: replid.into(), offsets: VecDeque::new() };
         }
         self.offsets.pop_back_if(|last| last.1 == offset);
@@ -42,6 +43,7 @@ impl History {
                 index % 2 == 1 || index > MOST_OFFSETS / 2
             });
         }
+        goes_on
     }
 
     /// The time up to which a replica at this offset has all writes of the master; 0 if there is no such time.
@@ -164,10 +166,10 @@ mod tests {
         let mut history = History::default();
         [(10, 100), (20, 180), (30, 180), (40, 260)]
             .into_iter()
-            .for_each(|(at, offset)| history.note(at, "a", offset));
+            .for_each(|(at, offset)| _ = history.note(at, "a", offset));
         assert_eq!([99, 100, 179, 180, 300].map(|offset| history.as_of("a", offset)), [0, 10, 10, 30, 40]);
         assert_eq!(history.as_of("b", 300), 0, "offsets of another history say nothing");
-        (0..10_000).for_each(|n| history.note(100 + n, "a", 1000 + n));
+        (0..10_000).for_each(|n| assert!(history.note(100 + n, "a", 1000 + n)));
         assert!(history.offsets.len() <= MOST_OFFSETS);
         assert_eq!((history.as_of("a", 100), history.as_of("a", 10_999)), (10, 10_099));
         history.note(20_000, "b", 5);

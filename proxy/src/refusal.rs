@@ -49,7 +49,6 @@ impl<'a> Refusal<'a> {
                 let (host, port) = host_and_port(address)?;
                 Some(if kind == "ASK" { Self::Ask { host, port } } else { Self::Moved { host, port } })
             }
-            [Some("REDIRECT"), Some(address), None, _] => host_and_port(address).map(|_| Self::NotNow),
             _ => NOT_NOW.iter().any(|start| text.starts_with(start)).then_some(Self::NotNow),
         }
     }

@@ -3,9 +3,10 @@
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use foldhash::fast::RandomState;
 use kv_core::shard::ClusterMap;
 use serde::Deserialize;
@@ -79,6 +80,8 @@ pub struct Shared {
     pub connections: AtomicU64,
     pub rejected_connections: AtomicU64,
     pub maps_pushed: AtomicU64,
+    /// Each node that a view, a link or a request has.
+    nodes: Mutex<HashMap<SocketAddr, Weak<Node>>>,
     started: Instant,
     hasher: RandomState,
 }
@@ -103,6 +106,7 @@ impl Shared {
             connections: AtomicU64::new(0),
             rejected_connections: AtomicU64::new(0),
             maps_pushed: AtomicU64::new(0),
+            nodes: Mutex::default(),
             started: Instant::now(),
             hasher: RandomState::default(),
         }
@@ -111,6 +115,23 @@ impl Shared {
     /// The present time, which is never 0.
     pub fn now(&self) -> Micros {
         micros(self.started.elapsed()) + 1
+    }
+
+    /// The node at an address. A new one counts as answering until the watcher finds otherwise.
+    pub fn node(&self, address: SocketAddr, host: &str) -> Arc<Node> {
+        let mut nodes = lock(&self.nodes);
+        nodes.get(&address).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let node = Node::new(address, host);
+            nodes.insert(address, Arc::downgrade(&node));
+            node
+        })
+    }
+
+    /// All nodes that are in use, also those that only a redirection has named.
+    pub fn nodes(&self) -> Vec<Arc<Node>> {
+        let mut nodes = lock(&self.nodes);
+        nodes.retain(|_, node| node.strong_count() > 0);
+        nodes.values().filter_map(Weak::upgrade).collect()
     }
 
     /// The hash of a key, the same in all threads.

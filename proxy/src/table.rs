@@ -41,6 +41,8 @@ pub struct Command {
     pub reads_only: bool,
     /// Whether the command may make its connection wait.
     pub blocks: bool,
+    /// Whether the command may use keys whose places the node does not tell, as `SORT` with `STORE` does.
+    pub hides_keys: bool,
     arity: i64,
     keys: Vec<KeySpec>,
     is_container: bool,
@@ -119,6 +121,7 @@ impl Table {
             handling,
             reads_only: !may_write && (has("readonly") || (keys.is_empty() && !has("module"))),
             blocks: has("blocking") || BLOCKING.contains(&name.as_str()),
+            hides_keys: has("movablekeys") && keys.len() != row.at(8).items().len(),
             arity: row.at(1).integer().unwrap_or(-1),
             keys,
             is_container: !row.at(9).items().is_empty(),

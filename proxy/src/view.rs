@@ -27,6 +27,8 @@ pub struct Node {
     pub is_near: AtomicBool,
     /// The time up to which this replica has all writes of its master.
     pub as_of: AtomicU64,
+    /// This master may lack writes from before this time.
+    pub leads_since: AtomicU64,
     /// The weight of this replica for reads.
     pub weight: AtomicU32,
     /// Requests that workers have sent here.
@@ -44,9 +46,10 @@ impl Node {
             id: NEXT.fetch_add(1, Relaxed),
             address,
             host: host.into(),
-            answers: AtomicBool::new(false),
+            answers: AtomicBool::new(true),
             is_near: AtomicBool::new(false),
             as_of: AtomicU64::new(0),
+            leads_since: AtomicU64::new(0),
             weight: AtomicU32::new(0),
             requests: AtomicU64::new(0),
             reads: AtomicU64::new(0),
@@ -102,6 +105,10 @@ pub struct Kind {
     pub is_cluster: bool,
     /// Whether they are KV nodes.
     pub is_kv: bool,
+    /// Whether a replica may answer as if a key did not exist, while the key is on its way to another shard.
+    pub hides_moves: bool,
+    /// Whether the operator's map has several shards, perhaps some without slots.
+    pub is_spread: bool,
     /// `server` of `HELLO`.
     pub server: String,
     /// `version` of `HELLO`.
@@ -109,7 +116,7 @@ pub struct Kind {
 }
 
 /// All that workers need to route requests. A change makes a new view.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct View {
     /// The shards in the order of their slots.
     pub shards: Vec<Shard>,

@@ -61,6 +61,8 @@ struct Watcher {
     is_alarmed: bool,
     last_alarm: Micros,
     last_report: Micros,
+    /// When tasks were last started and ended.
+    tidied: Micros,
 }
 
 /// Watches the nodes for as long as the process runs.
@@ -84,6 +86,7 @@ pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
         is_alarmed: false,
         last_alarm: 0,
         last_report: 0,
+        tidied: 0,
     };
     let (mut ticks, mut lookups) = (interval(Duration::from_millis(100)), JoinSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -135,6 +138,7 @@ impl Watcher {
         if self.probed.get(&node.address).is_some_and(|probed| probed.node.id == node.id) {
             node.answers.store(event.sample.is_ok(), Relaxed);
             self.survey.take(node.address, event.sample);
+            node.leads_since.store(self.survey.leads_since(node.address), Relaxed);
         }
     }
 
@@ -148,6 +152,7 @@ impl Watcher {
             self.zones =
                 (zone.or(self.zones.0.take()), placed.chain(self.shared.config.zones.clone()).collect());
             self.survey.take_map(now, Layout::of_map(&map));
+            self.survey.set_spread(map.shards.len() > 1);
         }
         if self.survey.take_changed() {
             self.start_probes();
@@ -162,11 +167,16 @@ impl Watcher {
         }
     }
 
-    /// Has a task for each node that the survey needs, and for none else.
+    /// Has a task for each node that the survey or a worker needs.
     fn start_probes(&mut self) {
-        for Address { socket, host } in self.survey.addresses() {
-            self.probed.entry(socket).or_insert_with(|| {
-                let (node, orders) = (Node::new(socket, &host), Arc::new(Orders::default()));
+        let surveyed = self
+            .survey
+            .addresses()
+            .into_iter()
+            .map(|address| self.shared.node(address.socket, &address.host));
+        for node in surveyed.chain(self.shared.nodes()) {
+            self.probed.entry(node.address).or_insert_with(|| {
+                let orders = Arc::new(Orders::default());
                 let probe = probe::run(
                     Arc::clone(&self.shared),
                     Arc::clone(&node),
@@ -223,7 +233,7 @@ impl Watcher {
             }
         }
         self.view = Arc::clone(&view);
-        self.crew.tell_all(move |worker| worker.show(Arc::clone(&view)));
+        self.crew.tell_all(move |worker| worker.show(View::clone(&view)));
     }
 
     /// Gives each replica its age and its weight, and now and then says how things are.
@@ -265,12 +275,12 @@ impl Watcher {
         if was_alarmed && !self.view.kind.is_cluster {
             self.probed.values().for_each(|probed| probed.node.hurry.notify_one());
         }
-        if !was_alarmed {
+        if now - self.tidied >= SECOND {
+            self.tidied = now;
+            self.start_probes();
             self.stop_probes();
         }
-        let answers = |address: &SocketAddr| {
-            self.probed.get(address).is_some_and(|probed| probed.node.answers.load(Relaxed))
-        };
+        let answers = |address: &SocketAddr| self.survey.answers(*address);
         let hint = lock(&self.shared.hint).take().filter(answers);
         // The same node is asked as long as its map does well. Maps of several nodes in turn would differ back and forth.
         let is_doubted = was_alarmed && now - std::mem::replace(&mut self.last_alarm, now) < SECOND;

@@ -167,8 +167,16 @@ impl Line {
             return Err(io::Error::other("it is a Sentinel; name the master and its replicas instead"));
         }
         let server = line.ask(&[b"INFO", b"server"]).await?;
+        let is_cluster = hello.get("mode").text() == "cluster";
+        let is_managed =
+            field(Value::parse(&line.ask(&[b"INFO", b"cluster"]).await?).text(), "kv_cluster_uid").is_some();
         line.kind = Kind {
-            is_cluster: hello.get("mode").text() == "cluster",
+            is_cluster,
+            // Valkey tells its replicas of slots that move since version 8.
+            hides_moves: is_cluster
+                && !is_managed
+                && (hello.get("server").text() != "valkey" || hello.get("version").text().starts_with("7.")),
+            is_spread: false,
             is_kv: field(Value::parse(&server).text(), "kv_version").is_some(),
             server: hello.get("server").text().into(),
             version: hello.get("version").text().into(),

@@ -14,12 +14,20 @@ use crate::wire::{Value, field};
 /// How often the commands are read again. Modules and updates add some.
 const TABLE_PERIOD: Micros = 60_000_000;
 
+/// A replica that was promoted may be seen beside its former master for this long, and still succeeds it.
+const PROMOTION: Micros = 3_000_000;
+
+/// Outside a cluster, how long a silent node is remembered that no other names.
+const REMEMBERED: Micros = 600_000_000;
+
 /// What `INFO replication` says.
 #[derive(Clone, Debug, Default)]
 pub struct Replication {
     pub is_master: bool,
     pub is_syncing: bool,
     pub replid: String,
+    /// The history that this one continues.
+    pub replid2: String,
     pub offset: u64,
     /// How many replicas are connected.
     pub replicas: usize,
@@ -33,6 +41,7 @@ impl Replication {
             is_master,
             is_syncing: number("master_sync_in_progress") != 0,
             replid: field(text, "master_replid").unwrap_or_default().into(),
+            replid2: field(text, "master_replid2").unwrap_or_default().into(),
             offset: number(if is_master { "master_repl_offset" } else { "slave_repl_offset" }),
             replicas: number("connected_slaves") as usize,
         }
@@ -64,6 +73,14 @@ struct Known {
     reason: Reason,
     /// Whether the node's last map had slots.
     has_map: bool,
+    /// When the question of the last answer left, and whether the node was a master then.
+    last: Option<(Micros, bool)>,
+    /// When the node was first seen as the master of its present history; 0 if it never was anything else.
+    leads_since: Micros,
+    /// Outside a cluster: the node has called itself master while another one led, and has not been a replica since.
+    is_stray: bool,
+    /// Whether the node was a replica just before `leads_since`.
+    was_promoted: bool,
 }
 
 /// All that the watcher knows.
@@ -78,6 +95,7 @@ pub struct Survey {
     /// Outside a cluster, the nodes that were found through others.
     found: Vec<Address>,
     kind: Option<Kind>,
+    is_spread: bool,
     table: Arc<Table>,
     /// When the commands were read, and a hash of the reply.
     table_read: (Micros, [u8; 40]),
@@ -96,6 +114,7 @@ impl Survey {
             layout_time: 0,
             found: Vec::new(),
             kind: None,
+            is_spread: false,
             table,
             table_read: (0, [0; 40]),
             fresh: HashSet::default(),
@@ -114,7 +133,10 @@ impl Survey {
 
     /// What the servers are, once their commands are known.
     pub fn kind(&self) -> Option<(Kind, Arc<Table>)> {
-        self.kind.clone().filter(|_| self.table.is_complete).map(|kind| (kind, Arc::clone(&self.table)))
+        self.kind
+            .clone()
+            .filter(|_| self.table.is_complete)
+            .map(|kind| (Kind { is_spread: self.is_spread, ..kind }, Arc::clone(&self.table)))
     }
 
     /// The nodes that must be asked.
@@ -124,6 +146,14 @@ impl Survey {
 
     pub fn forget(&mut self, address: SocketAddr) {
         self.known.remove(&address);
+    }
+
+    pub fn answers(&self, address: SocketAddr) -> bool {
+        self.sample(address).is_some()
+    }
+
+    pub fn leads_since(&self, address: SocketAddr) -> Micros {
+        self.known.get(&address).map_or(0, |known| known.leads_since)
     }
 
     pub fn has_map(&self, address: SocketAddr) -> bool {
@@ -166,6 +196,10 @@ impl Survey {
         }
     }
 
+    pub fn set_spread(&mut self, is_spread: bool) {
+        self.has_changed |= std::mem::replace(&mut self.is_spread, is_spread) != is_spread;
+    }
+
     fn set_layout(&mut self, layout: Layout) {
         self.has_changed |= layout != self.layout;
         self.layout = layout;
@@ -178,8 +212,14 @@ impl Survey {
         if let Ok(mut sample) = answer {
             let (map, table, Sample { asked, replication, .. }) =
                 (sample.map.take(), sample.table.take(), &sample);
+            let last = known.last.replace((*asked, replication.is_master));
+            known.is_stray &= replication.is_master;
             if replication.is_master {
-                known.history.note(*asked, &replication.replid, replication.offset);
+                let goes_on = known.history.note(*asked, &replication.replid, replication.offset);
+                if last.is_some_and(|(_, was_master)| !was_master || !goes_on) {
+                    known.leads_since = *asked;
+                    known.was_promoted = last.is_some_and(|(_, was_master)| !was_master);
+                }
             }
             known.has_map =
                 map.as_ref().map_or(known.has_map || !sample.kind.is_cluster, |map| !map.0.is_empty());
@@ -207,76 +247,99 @@ impl Survey {
         self.has_changed = true;
     }
 
-    /// Outside a cluster: the nodes that claim to be the master, and that nothing speaks against.
+    fn is_seed(&self, address: &Address) -> bool {
+        self.seeds.iter().flatten().any(|seed| seed == address)
+    }
+
+    /// Outside a cluster: the nodes that call themselves master, and that nothing speaks against.
     fn claimants(&self) -> Vec<Address> {
-        let mut seen = HashSet::default();
-        let mut masters = self.addresses();
+        let replication = |address: &Address| self.sample(address.socket).map(|sample| &sample.replication);
+        let has_replicas = |address: &Address| replication(address).is_some_and(|it| it.replicas > 0);
+        let is_stray =
+            |address: &Address| self.known.get(&address.socket).is_some_and(|known| known.is_stray);
+        let (mut masters, mut seen) = (self.addresses(), HashSet::default());
         // One server may be known by several addresses.
         masters.retain(|address| {
-            self.is_master(address)
-                && seen.insert(self.sample(address.socket).map(|it| &it.replication.replid))
+            self.is_master(address) && seen.insert(replication(address).map(|it| &it.replid))
         });
-        // A master that was replaced, and has come back, has no replicas.
-        let has_replicas =
-            |address: &Address| self.sample(address.socket).is_some_and(|it| it.replication.replicas > 0);
-        if masters.iter().any(has_replicas) {
-            masters.retain(has_replicas);
-        }
-        // A replica that was found, and was then detached, does not take the place of a master that goes on.
+        masters.retain(|address| has_replicas(address) || !is_stray(address));
         let present =
             self.layout.0.first().map(|shard| &shard.master).filter(|master| masters.contains(master));
         if let Some(present) = present {
+            // While the master answers, only a named node is its rival, or a former replica that others follow.
+            let succeeds = |address: &Address| {
+                replication(address).map(|it| &it.replid2) == replication(present).map(|it| &it.replid)
+            };
             masters.retain(|address| {
-                address == present || self.seeds.iter().flatten().any(|seed| seed == address)
+                address == present || self.is_seed(address) || (succeeds(address) && has_replicas(address))
             });
+        }
+        // A master that was replaced, and has come back, has no replicas.
+        if masters.iter().any(has_replicas) {
+            masters.retain(has_replicas);
         }
         masters
     }
 
     fn find_master(&mut self) {
-        let samples = self.addresses().into_iter().filter_map(|address| self.sample(address.socket));
-        let related: Vec<_> = samples.flat_map(|sample| sample.related.clone()).collect();
-        let (master, mut found) = (<[Address; 1]>::try_from(self.claimants()), self.found.clone());
-        // While there is no master, any node that was ever seen may become it.
-        found.retain(|address| master.is_err() || related.contains(address));
-        for address in related {
-            if !found.contains(&address) {
-                found.push(address);
-            }
+        let claimants = self.claimants();
+        if let [master] = claimants.as_slice() {
+            self.mark_strays(master);
         }
-        self.has_changed |= found != self.found;
-        self.found = found;
-        match master {
+        self.find_others();
+        let is_only_silent = self.layout.0.iter().all(|shard| !self.answers(shard.master.socket));
+        match <[Address; 1]>::try_from(claimants) {
             Ok([master]) => {
-                let mut seen = HashSet::default();
                 let follows = |address: &Address| match self.sample(address.socket) {
                     Some(sample) => !sample.replication.is_master,
                     None => self.layout.addresses().any(|known| known == address),
                 };
-                let replicas =
-                    self.addresses().into_iter().filter(|address| *address != master && follows(address));
-                let is_named = |address: &Address| {
-                    self.found.contains(address) || self.seeds.iter().flatten().any(|seed| seed == address)
-                };
-                let replicas =
-                    replicas.filter(|address| is_named(address) && seen.insert(address.socket)).collect();
+                let mut seen = HashSet::default();
+                let others =
+                    self.seeds.iter().flatten().chain(&self.found).filter(|address| **address != master);
+                let replicas = others
+                    .filter(|address| follows(address) && seen.insert(address.socket))
+                    .cloned()
+                    .collect();
                 self.set_layout(Layout::single(master, replicas));
             }
             // A master that is only silent may go on, and has open requests.
-            Err(none)
-                if none.is_empty()
-                    && self.layout.0.iter().all(|shard| self.sample(shard.master.socket).is_none()) => {}
-            Err(_) => {
-                self.found.extend(
-                    self.layout
-                        .addresses()
-                        .filter(|known| !self.found.contains(known))
-                        .cloned()
-                        .collect::<Vec<_>>(),
-                );
-                self.set_layout(Layout::default());
+            Err(claimants) if claimants.is_empty() && is_only_silent => {}
+            Err(_) => self.set_layout(Layout::default()),
+        }
+    }
+
+    /// Keeps the other nodes that call themselves master from taking over when `master` is silent for a moment.
+    fn mark_strays(&mut self, master: &Address) {
+        let Some(Sample { asked, replication, .. }) = self.sample(master.socket).cloned() else { return };
+        for known in self.known.values_mut() {
+            let claims = known
+                .sample
+                .as_ref()
+                .is_some_and(|it| it.replication.is_master && it.replication.replid != replication.replid);
+            known.is_stray |= claims && (!known.was_promoted || asked > known.leads_since + PROMOTION);
+        }
+        self.known.entry(master.socket).or_default().is_stray = false;
+    }
+
+    /// Adds the nodes that others name, and drops those that can be neither master nor replica.
+    fn find_others(&mut self) {
+        let samples = self.addresses().into_iter().filter_map(|address| self.sample(address.socket));
+        let related: Vec<_> = samples.flat_map(|sample| &sample.related).collect();
+        let now = self.known.values().filter_map(|known| known.last).max().map_or(0, |(asked, _)| asked);
+        let may_return =
+            |known: &Known| !known.is_stray && known.last.is_some_and(|(asked, _)| now - asked < REMEMBERED);
+        let mut found = self.found.clone();
+        found.retain(|address| {
+            self.known.get(&address.socket).is_some_and(may_return) || related.contains(&address)
+        });
+        for address in related {
+            if !found.contains(address) {
+                found.push(address.clone());
             }
         }
+        self.has_changed |= found != self.found;
+        self.found = found;
     }
 
     /// The time up to which each replica has all writes, and its weight: of `all` shards, or of those with news.
@@ -359,7 +422,8 @@ mod tests {
         let replication =
             Replication { is_master, replid: port.to_string(), replicas, ..Replication::default() };
         let related = related.iter().map(|port| at(*port)).collect();
-        let sample = Sample { replication, related, table: Some(b"*0\r\n".into()), ..Sample::default() };
+        let sample =
+            Sample { asked: 1, replication, related, table: Some(b"*0\r\n".into()), ..Sample::default() };
         survey.take(at(port).socket, Ok(sample));
     }
 
@@ -391,6 +455,18 @@ mod tests {
         );
         answer(&mut survey, 2, true, &[3]);
         assert_eq!((ports(&survey), survey.not_ready()), (vec![2, 3], None));
+        survey.take(at(2).socket, Err("slow".into()));
+        assert_eq!(ports(&survey)[0], 2, "the old master does not lead again because the new one is slow");
+    }
+
+    #[test]
+    fn a_replica_that_had_lost_its_link_is_found_when_it_is_promoted() {
+        let mut survey = trio();
+        answer(&mut survey, 1, true, &[]);
+        survey.take(at(1).socket, Err("refused".into()));
+        answer(&mut survey, 3, true, &[]);
+        assert_eq!(ports(&survey)[0], 3);
+        assert!(survey.leads_since(at(3).socket) > 0 && survey.leads_since(at(1).socket) == 0);
     }
 
     #[test]

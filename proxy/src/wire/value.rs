@@ -81,6 +81,17 @@ impl<'a> Value<'a> {
         self.items().get(index).unwrap_or(&Self::Nil)
     }
 
+    /// Whether a read could have this reply because one of its keys does not exist.
+    pub fn may_show_absence(&self) -> bool {
+        match self {
+            Self::Nil => true,
+            Self::Integer(number) => *number <= 0,
+            Self::Text(text) => matches!(*text, b"" | b"none"),
+            Self::List(items) => items.contains(&Self::Nil) || items.iter().all(Self::may_show_absence),
+            Self::Error(_) => false,
+        }
+    }
+
     /// The value of a name in a map, or a nil.
     pub fn get(&self, name: &str) -> &Self {
         let pair = self.items().chunks(2).find(|pair| pair.first().is_some_and(|key| key.text() == name));

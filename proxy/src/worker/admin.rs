@@ -2,6 +2,7 @@
 //!
 //! The proxy knows no rights. Before it shows or closes other clients, it sends a node a harmless command that needs the same right.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -375,7 +376,7 @@ impl Serve<'_> {
     }
 
     fn report(&mut self, subcommand: &[u8], stats: Stats, count: usize) {
-        let (view, now) = (Arc::clone(&self.hub.view), self.hub.now);
+        let (view, now) = (Rc::clone(&self.hub.view), self.hub.now);
         match subcommand {
             b"slowlog" => self.answer(|reply| {
                 let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());

@@ -1,5 +1,6 @@
 //! The state of a client. An idle client has no buffers, and most clients have no [`Extras`].
 
+use std::num::NonZeroU64;
 use std::rc::Rc;
 
 use kv_data::resp::{Protocol, Request, RequestParser};
@@ -71,6 +72,10 @@ pub(super) struct Client {
     shards_written: (u64, u64),
     /// The bytes that count for this client in its worker's memory.
     pub charged: usize,
+    /// The part of them that its open requests take.
+    pub charged_open: usize,
+    /// When the first write since the last `WAIT` was sent.
+    pub unconfirmed_since: Option<NonZeroU64>,
 }
 
 /// What a client has said about itself.
@@ -118,8 +123,6 @@ pub(super) struct Busy {
     pub wait: Option<Box<Wait>>,
     /// Whether the present request gets no reply (`CLIENT REPLY`).
     pub is_muted: bool,
-    /// The error for the next request, because the proxy could not find out whether the client needs a password.
-    pub refusal: Option<Vec<u8>>,
 }
 
 impl Client {
@@ -142,6 +145,8 @@ impl Client {
             ran_script: 0,
             shards_written: (0, 0),
             charged: 0,
+            charged_open: 0,
+            unconfirmed_since: None,
         }
     }
 
@@ -166,7 +171,8 @@ impl Client {
 
     /// Records that a write goes to the shard with this index in this map.
     #[inline]
-    pub fn note_write(&mut self, shard: usize, map: u64) {
+    pub fn note_write(&mut self, shard: usize, map: u64, now: Micros) {
+        self.unconfirmed_since = self.unconfirmed_since.or(NonZeroU64::new(now));
         self.shards_written = (self.shards_written(map) | 1 << (shard % 64), map);
     }
 
@@ -203,8 +209,13 @@ impl Busy {
 
     #[inline]
     pub fn memory(&self) -> usize {
-        let buffers = self.input.len() + self.output.len() + self.request.memory();
-        buffers + self.pipeline.memory() + self.request_bytes + self.gathered.1
+        self.input.len() + self.output.len() + self.request.memory() + self.open_memory()
+    }
+
+    /// The bytes of open requests, and of replies that wait for earlier ones.
+    #[inline]
+    pub fn open_memory(&self) -> usize {
+        self.pipeline.memory() + self.request_bytes + self.gathered.1
     }
 
     /// Makes idle buffers fit for another client.
@@ -213,7 +224,7 @@ impl Busy {
         self.request.trim();
         self.request.inline.clear();
         self.pipeline.trim(KEPT_ENTRIES);
-        (self.awaits_empty, self.is_muted, self.refusal) = (false, false, None);
+        (self.awaits_empty, self.is_muted) = (false, false);
     }
 }
 

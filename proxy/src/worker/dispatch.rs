@@ -1,15 +1,17 @@
 //! Sends the jobs of a client, each to the node that should run it now.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kv_data::command::Args;
 
-use super::client::{Client, Phase};
+use super::client::Client;
 use super::hub::Hub;
 use super::job::{Job, Route, Traits};
 use super::link::{Expect, Lane};
 use super::links::Unready;
+use super::login::{is_login_refused, log_out};
 use super::serve::Serve;
 use crate::freshness::Micros;
 use crate::pipeline::Next;
@@ -38,7 +40,7 @@ impl Serve<'_> {
         if self.busy.pipeline.is_empty() {
             return;
         }
-        let view = Arc::clone(&self.hub.view);
+        let view = Rc::clone(&self.hub.view);
         while let Some(next) = self.busy.pipeline.next(view.map) {
             match self.hub.send(self.client, &view, next) {
                 Step::Sent { to_replica } => self.busy.pipeline.sent(to_replica),
@@ -90,7 +92,7 @@ impl Hub {
                     return self.unready(client, next.job, Unready::Failed(cause));
                 };
                 if next.access.writes {
-                    client.note_write(index, view.map);
+                    client.note_write(index, view.map, self.now);
                 } else if next.may_use_replica
                     && next.job.traits.for_replicas
                     && !is_own
@@ -115,7 +117,7 @@ impl Hub {
         let more = next.job.more.as_deref();
         let node: &Arc<Node> = more.and_then(|more| more.redirect.as_ref()).map_or(node, |(node, _)| node);
         let profile = more.and_then(|more| more.profile.as_deref());
-        let lane = if profile.is_some() { Lane::Master } else { lane };
+        let lane = if profile.is_some() { Lane::Check } else { lane };
         match self.link(client, profile, node, lane) {
             Ok(link) => {
                 let serial = self.links.all.get(link).map_or(0, |link| link.serial);
@@ -210,16 +212,8 @@ impl Hub {
     fn unready(&mut self, client: &mut Client, job: &mut Job, why: Unready) -> Step {
         let waited = self.now.saturating_sub(job.since);
         match why {
-            Unready::Denied(error) if !error.starts_with(b"-WRONGPASS") && !error.starts_with(b"-NOAUTH") => {
-                Step::Ends(error)
-            }
-            Unready::Denied(_) if waited >= LOGIN_PATIENCE.min(self.max_wait) => {
-                // A library logs in again when its connection ends, with the password that it has by then.
-                client.reach(Phase::Closing);
-                Step::Ends(wire::error(
-                    "NOAUTH the nodes do not accept the login of this connection any more",
-                ))
-            }
+            Unready::Denied(error) if !is_login_refused(&error) => Step::Ends(error),
+            Unready::Denied(_) if waited >= LOGIN_PATIENCE.min(self.max_wait) => Step::Ends(log_out(client)),
             Unready::Failed(cause) if waited >= self.max_wait => {
                 job.failure = Failure::Unavailable;
                 Step::Ends(self.gave_up(&cause))
@@ -243,7 +237,7 @@ impl Hub {
     pub fn gave_up(&self, cause: &str) -> Vec<u8> {
         let limit = self.shared.config.max_wait;
         wire::error(format!(
-            "CLUSTERDOWN this request has not run, since no node took it within {limit:?}: {cause}"
+            "CLUSTERDOWN this request has changed nothing, and no node has answered it within {limit:?}: {cause}"
         ))
     }
 }

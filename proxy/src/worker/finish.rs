@@ -32,9 +32,9 @@ impl Serve<'_> {
         let cause = std::mem::take(&mut job.more().cause);
         if *outcome == Outcome::Overtaken {
             job.failure = Failure::Unavailable;
-            return wire::error(format!(
-                "TRYAGAIN this request has not run, and a later write to its key has: {cause}"
-            ));
+            return wire::error(
+                "TRYAGAIN a node has refused this request, and has then run a later write to the same key",
+            );
         }
         // The workers of job queues end at an error reply, and go on after a lost connection. That is what a single server would show.
         if job.traits.blocks || job.is_transaction() {
@@ -57,6 +57,10 @@ impl Serve<'_> {
             Then::Gather => self.gather(reply),
             Then::Finish(finish) => self.finish(&job, *finish, reply),
         }
+        // `ASKING` has used up `CLIENT CACHING`, so the node does not track what it has shown.
+        if job.more.is_some_and(|more| more.preface.is_some() && matches!(more.redirect, Some((_, true)))) {
+            self.invalidate_all();
+        }
     }
 
     /// Keeps the reply of a part. A node that was left out has none.
@@ -72,14 +76,26 @@ impl Serve<'_> {
             Finish::Merge { merge, writes } => {
                 self.gather(reply);
                 let (parts, _) = std::mem::take(&mut self.busy.gathered);
-                self.emit(job, &merge.apply(&parts, writes, self.client.protocol()));
+                let reply = merge.apply(&parts, writes, self.client.protocol());
+                if reply.starts_with(b"+")
+                    && self.hub.view.table.get(job.command).is_some_and(|it| it.name == "script|flush")
+                {
+                    self.forget_scripts();
+                }
+                self.emit(job, &reply);
             }
             Finish::Implicit => self.learn_openness(reply),
             Finish::Multi => self.begin_transaction(reply),
-            _ if wire::error_text(reply).is_some() => self.emit(job, reply),
+            _ if wire::error_text(reply).is_some() => {
+                self.emit(job, reply);
+                // The client may have sent more, which must not run as another user, in another database or unwatched.
+                if job.failure == Failure::Unavailable && !matches!(finish, Finish::Permit(_)) {
+                    self.client.reach(Phase::Closing);
+                }
+            }
             Finish::Become { profile, greeting } => self.assume(profile, greeting),
             Finish::Watch(slot) => {
-                self.note_watch(slot);
+                self.note_watch(job, slot);
                 self.emit(job, reply);
             }
             Finish::Permit(words) => {

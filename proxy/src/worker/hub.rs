@@ -1,5 +1,6 @@
 //! The part of a worker that all its clients use.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use mio::Registry;
@@ -28,7 +29,8 @@ pub enum Ending {
 
 pub(super) struct Hub {
     pub shared: Arc<Shared>,
-    pub view: Arc<View>,
+    /// A copy, so that threads do not count references to one view for each request.
+    pub view: Rc<View>,
     /// The time of the last poll, or of the last read from a node.
     pub now: Micros,
     pub max_wait: Micros,
@@ -47,6 +49,8 @@ pub(super) struct Hub {
     pub scratch: Box<[u8]>,
     /// The bytes that the clients of this worker hold.
     pub memory: usize,
+    /// The part of them that open requests take.
+    pub open_memory: usize,
     /// This worker's part of `maxMemory`.
     pub most_memory: usize,
     /// Until then the nodes are taken to need a password.
@@ -65,14 +69,14 @@ pub(super) struct Hub {
 impl Hub {
     pub fn new(
         shared: Arc<Shared>,
-        view: Arc<View>,
+        view: View,
         (crew, index): (Crew, usize),
         registry: Registry,
         first_id: u64,
     ) -> Self {
         let config = &shared.config;
         Self {
-            view,
+            view: Rc::new(view),
             now: shared.now(),
             max_wait: micros(config.max_wait),
             slow_log_over: micros(config.slow_log_over),
@@ -85,6 +89,7 @@ impl Hub {
             spare: Vec::new(),
             scratch: vec![0; PIECE].into(),
             memory: 0,
+            open_memory: 0,
             most_memory: config.max_memory / config.threads,
             closed_until: 0,
             splits_until: 0,

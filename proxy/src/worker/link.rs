@@ -26,6 +26,8 @@ pub(super) enum Lane {
     Master,
     /// Reads at a replica, of all clients with one profile.
     Replica,
+    /// Checks whether a profile may do something. Any master can answer, so a slow one is left at no risk.
+    Check,
     /// Checks of logins, for all clients. Nothing else runs here, since each check changes the user.
     Login,
     /// Requests of one client that would hold up others, or that need state at the node.

@@ -1,6 +1,7 @@
 //! The links of a worker: finding one, opening one, and remembering for a moment that one has failed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use foldhash::HashMap;
 use mio::{Interest, Registry, Token};
@@ -142,7 +143,7 @@ impl Hub {
         lane: Lane,
     ) -> Result<usize, Unready> {
         let owner = match lane {
-            Lane::Master | Lane::Replica => profile.unwrap_or(&client.profile).id,
+            Lane::Master | Lane::Replica | Lane::Check => profile.unwrap_or(&client.profile).id,
             Lane::Login => 0,
             Lane::Own | Lane::Listener => client.me.id,
         };
@@ -167,6 +168,11 @@ impl Hub {
         let last = self.links.failures.get(&key).cloned();
         if let Some((why, _)) = last.clone().filter(|(_, until)| *until > self.now) {
             return why;
+        }
+        // Thousands of subscribers would each try again and again.
+        if key.lane == Lane::Listener && !node.answers.load(Relaxed) {
+            node.hurry.notify_one();
+            return Unready::Failed(format!("{} does not answer", node.address));
         }
         let tracking = match key.lane {
             Lane::Own => self.tracking_setup(client, node),

@@ -3,6 +3,7 @@
 //! Each node of a cluster gets all published messages, so one node, the client's *home*, provides these. Each master tells only of its
 //! own keys, so keyspace notifications come from all masters.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -114,6 +115,10 @@ impl Listening {
     pub fn forget(&mut self, node: u64) {
         self.asked.remove(&node);
         self.home.take_if(|home| home.id == node);
+    }
+
+    pub fn forget_all(&mut self) {
+        (self.asked, self.home) = (HashMap::default(), None);
     }
 
     /// The nodes that must have a subscription.
@@ -249,7 +254,7 @@ impl Serve<'_> {
 
     /// Asks each node for those of these subscriptions that it must have and lacks. Succeeds when all are confirmed.
     fn ask_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
-        let view = Arc::clone(&self.hub.view);
+        let view = Rc::clone(&self.hub.view);
         let listening = self.listening();
         if listening.home.is_none() {
             listening.home = view.any_master().cloned();
@@ -336,12 +341,12 @@ impl Serve<'_> {
 
     /// Brings subscriptions and tracking to the nodes that must have them now.
     pub fn restore(&mut self) {
-        let view = Arc::clone(&self.hub.view);
-        // A former master still gets all messages, so a client stays at home for as long as that answers.
-        let is_gone = |home: &mut Arc<Node>| {
-            !view.is_master(home)
-                && (!home.answers.load(Relaxed) || view.nodes().all(|node| node.id != home.id))
+        let view = Rc::clone(&self.hub.view);
+        // A former master of a cluster still gets all messages, so a client stays there for as long as that answers.
+        let is_member = |home: &Node| {
+            view.kind.is_cluster && home.answers.load(Relaxed) && view.nodes().any(|node| node.id == home.id)
         };
+        let is_gone = |home: &mut Arc<Node>| !view.is_master(home) && !is_member(home);
         if let Some(home) = self.listening().home.take_if(is_gone) {
             self.drop_listener(home.id);
         }
@@ -398,7 +403,7 @@ impl Serve<'_> {
     /// Passes on what a node has sent on its own.
     pub fn on_push(&mut self, bytes: &[u8], node: &Node) {
         let push = Value::parse(bytes);
-        let (name, view) = (push.at(1).bytes(), Arc::clone(&self.hub.view));
+        let (name, view) = (push.at(1).bytes(), Rc::clone(&self.hub.view));
         let (kind, channel) = match push.at(0).text() {
             "invalidate" => return self.on_invalidation(push.at(1)),
             "message" => (Kind::Channel, name),

@@ -9,7 +9,7 @@ use foldhash::HashMap;
 use kv_data::command::Args;
 use kv_data::resp::Protocol;
 
-use super::client::Replies;
+use super::client::{Client, Phase, Replies};
 use super::job::{Finish, Job, Route, Then};
 use super::link::Lane;
 use super::serve::{Asked, Later, Serve};
@@ -19,7 +19,7 @@ use crate::plan::{Handling, Local};
 use crate::table::Command;
 use crate::wire;
 
-/// How long the nodes are taken to need a password after one has said so. This only spares the check of protected mode.
+/// After a node has asked for a password, clients that send one are not checked for protected mode for this long.
 const CLOSED: Micros = 10_000_000;
 
 const PROTECTED: &str = "DENIED the nodes need no password, so the proxy serves only clients on its own machine. \
@@ -153,6 +153,17 @@ pub(super) fn name(word: &[u8]) -> Option<Box<str>> {
     is_fit.then(|| String::from_utf8_lossy(word).into())
 }
 
+/// Whether an error says that a node does not accept a login.
+pub(super) fn is_login_refused(error: &[u8]) -> bool {
+    error.starts_with(b"-WRONGPASS") || error.starts_with(b"-NOAUTH")
+}
+
+/// Closes a client whose login has ended, and returns its last reply. Its library then logs in with the password that it has by now.
+pub(super) fn log_out(client: &mut Client) -> Vec<u8> {
+    client.reach(Phase::Closing);
+    wire::error("NOAUTH the nodes do not accept the login of this connection any more")
+}
+
 impl Serve<'_> {
     /// Whether the client may go on with a request. If not, the request has its reply.
     #[inline]
@@ -165,10 +176,6 @@ impl Serve<'_> {
 
     #[cold]
     fn admits_stranger(&mut self, command: Option<&Command>, args: Args<'_>) -> Result<bool, Later> {
-        if let Some(error) = self.busy.refusal.take() {
-            self.answer_with(&error);
-            return Ok(false);
-        }
         let local = command.and_then(|command| match command.handling {
             Handling::Local(local @ (Local::Auth | Local::Hello | Local::Quit | Local::Reset)) => Some(local),
             _ => None,
@@ -218,7 +225,8 @@ impl Serve<'_> {
                 self.client.login = Login::Needed;
                 self.hub.closed_until = self.hub.now + CLOSED;
             }
-            Some(_) => self.busy.refusal = Some(reply.to_vec()),
+            // The request may be a MULTI or a SELECT, without which the next ones must not run.
+            Some(error) => self.refuse_and_close(error),
         }
     }
 
@@ -314,8 +322,14 @@ impl Serve<'_> {
 
     /// Gives the client a profile that a node has accepted, and tells it so.
     pub fn assume(&mut self, profile: Rc<Profile>, greeting: Greeting) {
-        if self.client.login != Login::Own || profile.identity.login != self.client.profile.identity.login {
+        let is_other_user = profile.identity.login != self.client.profile.identity.login;
+        if self.client.login != Login::Own || is_other_user {
             self.client.login = Login::Done;
+        }
+        if is_other_user && self.close_links(Lane::Listener) {
+            let extras = self.client.extras();
+            extras.listening.forget_all();
+            extras.needs_restoring = true;
         }
         let has_changed = std::mem::replace(&mut self.client.profile, profile).id != self.client.profile.id;
         if has_changed && self.close_links(Lane::Own) {

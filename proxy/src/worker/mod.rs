@@ -164,13 +164,14 @@ impl Worker {
             self.hub.links.close(key);
         }
         self.hub.memory -= client.charged;
+        self.hub.open_memory -= client.charged_open;
         self.hub.shared.clients.fetch_sub(1, Relaxed);
     }
 
     /// Routes by a new view from now on.
-    pub fn show(&mut self, view: Arc<View>) {
+    pub fn show(&mut self, view: View) {
         let has_moved = view.map != self.hub.view.map;
-        self.hub.view = view;
+        self.hub.view = view.into();
         self.hub.wake_parked(&mut self.clients);
         let with_links = self.clients.iter().filter(|(_, client)| client.extras.is_some());
         for client in with_links.map(|(_, client)| client.me).collect::<Vec<_>>() {
@@ -199,13 +200,13 @@ impl Worker {
 }
 
 /// Starts the threads. `failed` is called if one of them cannot go on.
-pub fn start(shared: &Arc<Shared>, view: &Arc<View>, failed: fn(io::Error)) -> io::Result<Crew> {
+pub fn start(shared: &Arc<Shared>, view: &View, failed: fn(io::Error)) -> io::Result<Crew> {
     let polls = (0..shared.config.threads).map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
     let (crew, mailboxes) = Crew::new(&polls)?;
     // The proxies behind one address hardly ever give two clients the same id.
     let first_id = fastrand::u64(1..1 << 20) << 32;
     for (index, (poll, mail)) in polls.into_iter().zip(mailboxes).enumerate() {
-        let (shared, view, crew) = (Arc::clone(shared), Arc::clone(view), crew.clone());
+        let (shared, view, crew) = (Arc::clone(shared), view.clone(), crew.clone());
         let registry = poll.registry().try_clone()?;
         std::thread::Builder::new().name(format!("kv-proxy-{index}")).spawn(move || {
             let hub = Hub::new(shared, view, (crew, index), registry, first_id);

@@ -16,7 +16,7 @@ use crate::pipeline::Ticket;
 use crate::refusal::Refusal;
 use crate::shared::lock;
 use crate::view::Node;
-use crate::wire;
+use crate::wire::{self, Value};
 
 /// The most reads from one link in a turn.
 const MOST_READS: usize = 16;
@@ -51,9 +51,6 @@ impl Worker {
             self.hub.now = self.hub.shared.now();
             link.heard = self.hub.now;
             link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());
-            if link.input.len() > self.hub.most_memory {
-                return self.fail_link(index, "a reply is larger than maxMemory allows");
-            }
             self.take_replies(index);
         }
         self.hub.links.unread.push(index);
@@ -63,6 +60,7 @@ impl Worker {
         let Some(link) = self.hub.links.all.get_mut(index) else { return };
         let (mut input, mut taken) = (std::mem::take(&mut link.input), 0);
         let (key, serial, owner, node) = (link.key, link.serial, link.client, Arc::clone(&link.node));
+        let is_doubted = key.lane == Lane::Replica && self.hub.view.kind.hides_moves;
         // A reply can make its client close the link.
         while let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.serial == serial) {
             let rest = input.get(taken..).unwrap_or_default();
@@ -77,6 +75,11 @@ impl Worker {
             };
             taken += reply.len();
             match (link.hear(reply), owner) {
+                (Heard::Reply { client, ticket, .. }, _)
+                    if is_doubted && Value::parse(reply).may_show_absence() =>
+                {
+                    self.wake(client, |serve| serve.ask_master(ticket));
+                }
                 (Heard::Reply { client, ticket, instead }, _) => {
                     self.wake(client, |serve| {
                         serve.on_reply(ticket, instead.as_deref().unwrap_or(reply), &node)
@@ -166,6 +169,14 @@ impl Serve<'_> {
         }
     }
 
+    /// Has the master answer a read once more.
+    fn ask_master(&mut self, ticket: Ticket) {
+        if let Some((job, _)) = self.busy.pipeline.get(ticket) {
+            job.traits.for_replicas = false;
+            self.busy.pipeline.returned(ticket);
+        }
+    }
+
     /// Records when a write has run, so that later reads avoid the replicas that lack it.
     #[inline]
     fn note_write(&mut self, ticket: Ticket) {
@@ -210,7 +221,7 @@ impl Serve<'_> {
     fn on_lost(&mut self, ticket: Ticket, has_left: bool, cause: &str) {
         self.note_write(ticket);
         let Some((job, access)) = self.busy.pipeline.get(ticket) else { return };
-        if job.traits.blocks && self.hub.ending.is_some() {
+        if job.traits.blocks && (self.hub.ending.is_some() || self.client.socket.has_hung_up()) {
             return self.client.reach(Phase::Broken);
         }
         if has_left && access.writes {
@@ -250,13 +261,13 @@ impl super::hub::Hub {
     }
 
     /// The node that a redirection of `from` names. A name that the view lacks gives none: the watcher will resolve it.
-    fn named(&mut self, host: &str, port: u16, from: &Node) -> Option<Arc<Node>> {
-        let ip = if host.is_empty() { Some(from.address.ip()) } else { host.parse::<IpAddr>().ok() };
-        let is_named = |node: &&Arc<Node>| {
-            node.address.port() == port && (Some(node.address.ip()) == ip || node.host == host)
-        };
-        let linked = self.links.all.iter().map(|(_, link)| &link.node);
-        let known = self.view.nodes().chain(linked).find(is_named).cloned();
-        known.or_else(|| ip.map(|ip| Node::new(SocketAddr::new(ip, port), &ip.to_string())))
+    fn named(&self, host: &str, port: u16, from: &Node) -> Option<Arc<Node>> {
+        let host = if host.is_empty() { &from.address.ip().to_string() } else { host };
+        match host.parse::<IpAddr>() {
+            Ok(ip) => Some(self.shared.node(SocketAddr::new(ip, port), host)),
+            Err(_) => {
+                self.view.nodes().find(|node| node.address.port() == port && node.host == host).cloned()
+            }
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Makes jobs of a client's request.
 
-use std::sync::Arc;
+use std::rc::Rc;
 
 use kv_core::slot::{Slot, key_slot};
 use kv_data::command::Args;
@@ -14,7 +14,7 @@ use crate::plan::{self, Combine, Cursor, Handling, Local, Merge, Split};
 use crate::scripts::{self, Scripts, Sha};
 use crate::shared::lock;
 use crate::stats::SAMPLED;
-use crate::table::{Command, KeyPlaces, unknown_command};
+use crate::table::{Command, unknown_command};
 use crate::view::View;
 use crate::wire;
 
@@ -30,7 +30,6 @@ const DEBUG_OF_KEY: [&str; 6] = ["object", "digest-value", "listpack", "quicklis
 
 /// The keys of a request.
 pub(super) struct Keys {
-    pub places: KeyPlaces,
     /// The slot of the first key.
     pub slot: Option<Slot>,
     /// Whether all keys are in that slot.
@@ -42,7 +41,7 @@ impl Serve<'_> {
     /// Takes one request.
     #[inline]
     pub fn take(&mut self, asked: Asked<'_>) -> Result<(), Later> {
-        let view = Arc::clone(&self.hub.view);
+        let view = Rc::clone(&self.hub.view);
         let (command, replies) = (view.table.find(asked.args), self.client.replies);
         self.busy.is_muted = replies != Replies::On;
         self.client.last_command = command.map(|command| command.id);
@@ -74,7 +73,10 @@ impl Serve<'_> {
     fn run(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         let args = asked.args;
         if !command.takes(args.len()) {
-            self.refuse(command.arity_error());
+            match command.handling {
+                Handling::Local(Local::Exec) => self.abort_transaction(&command.arity_error()),
+                _ => self.refuse(command.arity_error()),
+            }
             return Ok(());
         }
         if self.client.extras.is_some()
@@ -154,7 +156,10 @@ impl Serve<'_> {
         if command.handling == Handling::Publish && places.is_empty() {
             access.keys.push(self.hub.shared.hash(args.at(1)));
         }
-        Keys { places, slot, are_together, access }
+        if command.hides_keys && access.writes {
+            access.keys.clear();
+        }
+        Keys { slot, are_together, access }
     }
 
     /// Sends a request to the shard of its keys.
@@ -162,7 +167,7 @@ impl Serve<'_> {
     fn forward(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         let args = asked.args;
         let keys = self.keys(command, args);
-        let blocks = command.blocks && may_block(command, args, &keys.places);
+        let blocks = command.blocks && may_block(command, args);
         let on_own_link = blocks || asked.bytes.len() > LARGE;
         if on_own_link {
             self.alone()?;
@@ -173,7 +178,9 @@ impl Serve<'_> {
         };
         let for_replicas = self.may_read_at_replica(command) && !blocks && keys.slot.is_some();
         if !keys.are_together {
-            let is_whole = view.is_one_server() && (split.is_none() || self.hub.splits_until < self.hub.now);
+            // The operator moves no slot away from a single shard that gets keys of several slots together.
+            let may_split = view.kind.is_spread || self.hub.splits_until > self.hub.now;
+            let is_whole = view.is_one_server() && !(split.is_some() && may_split);
             // A replica of a cluster takes only keys of one slot together.
             let suits_replicas =
                 for_replicas && view.kind.is_cluster && matches!(split, Some(Split::Values | Split::Count));
@@ -279,7 +286,7 @@ impl Serve<'_> {
             self.refuse("ERR invalid cursor");
             return Ok(());
         };
-        let shards = view.shards.len();
+        let shards = view.shards.len().max(1);
         let cursor = Cursor::read(number, view.map, shards);
         let inner = cursor.inner.to_string();
         let request = wire::request(&[&[args.at(0), inner.as_bytes()], args.from(2)].concat());
@@ -289,6 +296,14 @@ impl Serve<'_> {
             Then::Finish(Box::new(Finish::Merge { merge: Merge::Scan { cursor, shards }, writes: false }));
         self.submit(job, Access::default());
         Ok(())
+    }
+
+    /// Forgets all scripts, after the nodes have.
+    pub fn forget_scripts(&mut self) {
+        *lock(&self.hub.shared.scripts) = Scripts::default();
+        self.hub
+            .crew
+            .tell_all(|worker| worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear()));
     }
 
     /// Keeps the text of a script that a request brings. Returns the name of the script that a request asks for.
@@ -301,13 +316,6 @@ impl Serve<'_> {
             "evalsha" | "evalsha_ro" => return scripts::sha(args.at(1)),
             "eval" | "eval_ro" => args.at(1),
             "script|load" => args.at(2),
-            "script|flush" => {
-                *lock(&self.hub.shared.scripts) = Scripts::default();
-                self.hub.crew.tell_all(|worker| {
-                    worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear())
-                });
-                return None;
-            }
             _ => return None,
         };
         if text.len() <= LARGE {
@@ -319,7 +327,6 @@ impl Serve<'_> {
 }
 
 /// Whether a request of a blocking command may wait. Reads of streams do so only with the option `BLOCK`.
-fn may_block(command: &Command, args: Args<'_>, places: &[usize]) -> bool {
-    let first_key = places.first().copied().unwrap_or(args.len());
-    !command.name.starts_with("xread") || (1..first_key).any(|index| args.is(index, "block"))
+fn may_block(command: &Command, args: Args<'_>) -> bool {
+    !command.name.starts_with("xread") || (1..args.len()).any(|index| args.is(index, "block"))
 }

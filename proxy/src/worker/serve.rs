@@ -8,6 +8,7 @@ use super::client::{Busy, Client, Phase, consume};
 use super::hub::{Ending, Hub};
 use super::job::{Job, Route, Then, Traits};
 use super::login::Login;
+use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Access;
 use crate::stats::Failure;
@@ -16,10 +17,19 @@ use crate::wire;
 /// The longest argument, as in Redis.
 const LONGEST_ARGUMENT: usize = 512 << 20;
 
+/// The most unread replies of a client that has not logged in, in bytes.
+const MOST_BEFORE_LOGIN: usize = 1 << 20;
+
+/// The most bytes that wait for a client when a message comes, as for a subscriber of Redis.
+const MOST_BEFORE_PUSH: usize = 32 << 20;
+
+/// A blocking command that is answered within this time has not waited for an element.
+const AT_ONCE: Micros = 100_000;
+
 /// The most open requests of a client. Further ones stay in its socket.
 const MOST_OPEN: usize = 1024;
 
-/// While the clients of a worker hold more than this, each may have only [`FEW_OPEN`] requests of [`FEW_BYTES`] open. So a shard that
+/// While the open requests of a worker take more than this, each may have only [`FEW_OPEN`] requests of [`FEW_BYTES`] open. So a shard that
 /// stands still fills the sockets of its clients, and not the proxy.
 const TIGHT: usize = 32 << 20;
 const FEW_OPEN: usize = 8;
@@ -57,6 +67,9 @@ impl Serve<'_> {
         let memory = self.busy.memory() + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
         let memory = if self.busy.is_idle() && self.client.extras.is_none() { 0 } else { memory };
         self.hub.memory = self.hub.memory + memory - std::mem::replace(&mut self.client.charged, memory);
+        let open = self.busy.open_memory();
+        self.hub.open_memory =
+            self.hub.open_memory + open - std::mem::replace(&mut self.client.charged_open, open);
         self.client.phase != Phase::Broken
     }
 
@@ -110,6 +123,9 @@ impl Serve<'_> {
         if *sent * 2 >= output.len() {
             consume(output, std::mem::take(sent));
         }
+        if output.len() > MOST_BEFORE_LOGIN && matches!(self.client.login, Login::Unknown | Login::Needed) {
+            self.client.reach(Phase::Broken);
+        }
     }
 
     /// Whether the next request may be taken.
@@ -121,7 +137,7 @@ impl Serve<'_> {
             return false;
         }
         let is_few = pipeline.len() < FEW_OPEN && *request_bytes < FEW_BYTES;
-        let is_tight = self.hub.memory + *request_bytes > TIGHT.min(self.hub.most_memory / 4);
+        let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.most_memory / 4);
         pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MOST_OPEN && !is_tight)))
     }
 
@@ -175,26 +191,28 @@ impl Serve<'_> {
         self.busy.parser.restart();
         let is_large =
             matches!(error, ParseError::UnauthenticatedArrayLength | ParseError::UnauthenticatedBulkLength);
-        match self.busy.refusal.take() {
-            None if is_large && self.client.login == Login::Unknown => self.check_openness(),
-            refusal => {
-                self.busy.is_muted = false;
-                self.answer_with(&refusal.unwrap_or_else(|| wire::error(error.to_string())));
-                self.client.reach(Phase::Closing);
-            }
+        if is_large && self.client.login == Login::Unknown {
+            return self.check_openness();
         }
+        self.busy.is_muted = false;
+        self.refuse_and_close(error.to_string());
     }
 
     /// Ends the connection if nothing holds it up any more.
     #[cold]
     fn approach_end(&mut self) {
-        let is_blocked =
-            self.busy.pipeline.front().is_some_and(|job| job.traits.blocks) || self.waits_for_replicas();
-        if is_blocked && self.client.socket.has_hung_up() {
-            // Otherwise the node would give an element to a client that is gone.
-            return self.client.reach(Phase::Broken);
+        let blocked_since = self.busy.pipeline.front().filter(|job| job.traits.blocks).map(|job| job.since);
+        if self.client.socket.has_hung_up() {
+            // A node must not give an element to a client that is gone. A client that has closed only its half gets what is there now.
+            if self.waits_for_replicas()
+                || blocked_since.is_some_and(|since| self.hub.now.saturating_sub(since) > AT_ONCE)
+            {
+                return self.client.reach(Phase::Broken);
+            }
+        } else if blocked_since.is_some() && self.hub.ending.is_some() {
+            self.client.reach(Phase::Closing);
         }
-        if is_blocked && self.hub.ending.is_some() {
+        if blocked_since.is_some() && (self.client.socket.has_hung_up() || self.hub.ending.is_some()) {
             self.release_blocked();
         }
         let is_quiet = self.busy.input.is_empty() && !self.client.socket.is_readable();
@@ -267,14 +285,11 @@ impl Serve<'_> {
 
     /// Answers the present request with an error. An open transaction then fails as a whole.
     pub fn refuse(&mut self, error: impl AsRef<[u8]>) {
-        if let Some(transaction) = self.client.extras.as_mut().and_then(|extras| extras.transaction.as_mut())
-        {
-            transaction.has_failed = true;
-        }
+        self.fail_transaction(b"EXECABORT Transaction discarded because of previous errors.");
         self.answer_with(&wire::error(error));
     }
 
-    pub fn refuse_and_close(&mut self, error: &str) {
+    pub fn refuse_and_close(&mut self, error: impl AsRef<[u8]>) {
         self.refuse(error);
         self.client.reach(Phase::Closing);
     }
@@ -284,6 +299,11 @@ impl Serve<'_> {
     pub fn push(&mut self, bytes: &[u8]) {
         if self.client.phase >= Phase::Closing {
             return;
+        }
+        if self.busy.output.len() - self.busy.sent + self.busy.open_memory() > MOST_BEFORE_PUSH {
+            tracing::warn!("Closing client {}: it does not keep up with its messages", self.client.me.id);
+            self.hub.stats.evicted_clients += 1;
+            return self.client.reach(Phase::Broken);
         }
         if self.busy.pipeline.holds_replies() || !self.busy.gathered.0.is_empty() {
             return self.append(bytes.to_vec());

@@ -2,6 +2,7 @@
 //!
 //! When such a link ends, or masters or slots change, the nodes have forgotten that. The client is then told to drop its whole cache.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use kv_data::command::Args;
@@ -140,7 +141,7 @@ impl Serve<'_> {
 
     /// Answers `CLIENT TRACKING ON` once the nodes have accepted or refused it. Returns whether it has.
     pub fn start_tracking(&mut self, earlier: &mut Option<Tracking>, since: Micros) -> bool {
-        let view = Arc::clone(&self.hub.view);
+        let view = Rc::clone(&self.hub.view);
         let first = view
             .any_master()
             .ok_or(Unready::Soon)
@@ -170,7 +171,7 @@ impl Serve<'_> {
         if !self.client.has(|extras| extras.tracking.as_ref().is_some_and(|tracking| tracking.bcast)) {
             return Ok(());
         }
-        let view = Arc::clone(&self.hub.view);
+        let view = Rc::clone(&self.hub.view);
         let outcomes: Vec<_> =
             view.masters().map(|node| self.hub.link(self.client, None, node, Lane::Own).map(drop)).collect();
         outcomes.into_iter().collect()

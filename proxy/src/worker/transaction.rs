@@ -3,9 +3,11 @@
 //! The proxy collects the commands of a transaction, and sends them as one job at `EXEC`. So a transaction needs no link of its own,
 //! and can be sent again if a node refuses it. Only `WATCH` ties a client to a link.
 
+use std::sync::Arc;
+
 use kv_core::slot::Slot;
 
-use super::job::{Finish, Route};
+use super::job::{Finish, Job, Route};
 use super::link::{Expect, Lane};
 use super::requests::{CROSS_SLOT, LARGE};
 use super::serve::{Asked, Later, Serve};
@@ -14,7 +16,7 @@ use crate::pipeline::Access;
 use crate::plan::{Handling, Local};
 use crate::scripts::Sha;
 use crate::table::Command;
-use crate::view::View;
+use crate::view::{Node, View};
 use crate::wire;
 
 /// How long a user is taken to have the right to `MULTI` after a node has confirmed it.
@@ -23,7 +25,8 @@ const TRUSTED: Micros = 1_000_000;
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    pub has_failed: bool,
+    /// The error for `EXEC`, once the transaction has failed.
+    failure: Option<Vec<u8>>,
     /// `MULTI` and the commands.
     requests: Vec<u8>,
     count: u32,
@@ -48,8 +51,10 @@ impl Transaction {
 }
 
 /// The keys that a client watches.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Watch {
+    /// The node that `WATCH` was redirected to, and whether it needs `ASKING`.
+    redirect: Option<(Arc<Node>, bool)>,
     slot: Option<Slot>,
     /// The serial number of the link that watches them; 0 if they are on several links.
     link: u64,
@@ -78,7 +83,11 @@ impl Serve<'_> {
         let denial = reply.windows(7).position(|word| word == b"NOPERM ").and_then(|at| reply.get(at..));
         match (denial, wire::error_text(reply)) {
             (Some(denial), _) => self.refuse(denial.trim_ascii_end()),
-            (None, Some(error)) if error.starts_with(b"CLUSTERDOWN ") => self.refuse(error),
+            // After an error here, the commands that the client has already sent would run one by one.
+            (None, Some(error)) if error.starts_with(b"CLUSTERDOWN ") => {
+                self.open_transaction();
+                self.fail_transaction(&[b"EXECABORT Transaction discarded because of: ", error].concat());
+            }
             (None, error) => {
                 self.client.profile.may_multi_until.set(if error.is_none() {
                     self.hub.now + TRUSTED
@@ -90,9 +99,17 @@ impl Serve<'_> {
         }
     }
 
+    /// Has the open transaction, if there is one, end with this error unless it has failed before.
+    pub fn fail_transaction(&mut self, error: &[u8]) {
+        if let Some(transaction) = self.client.extras.as_mut().and_then(|extras| extras.transaction.as_mut())
+        {
+            transaction.failure.get_or_insert_with(|| error.to_vec());
+        }
+    }
+
     fn open_transaction(&mut self) {
         let extras = self.client.extras();
-        let slot = extras.watch.and_then(|watch| watch.slot);
+        let slot = extras.watch.as_ref().and_then(|watch| watch.slot);
         extras.transaction =
             Some(Transaction { requests: wire::request(&[b"MULTI"]), slot, ..Transaction::default() });
         self.answer(|reply| reply.ok());
@@ -161,9 +178,9 @@ impl Serve<'_> {
         }
         match self.client.extras().transaction.take() {
             None => self.refuse("ERR EXEC without MULTI"),
-            Some(Transaction { has_failed: true, .. }) => {
+            Some(Transaction { failure: Some(error), .. }) => {
                 self.unwatch();
-                self.refuse("EXECABORT Transaction discarded because of previous errors.");
+                self.refuse(error);
             }
             Some(mut transaction) => {
                 transaction.requests.extend(wire::request(&[b"EXEC"]));
@@ -172,7 +189,9 @@ impl Serve<'_> {
                 (job.traits.on_own_link, job.traits.runs_script) = (on_own_link, transaction.runs_script);
                 let more = job.more();
                 (more.queued, more.scripts) = (Some(transaction.count), transaction.scripts);
-                more.watched_on = self.client.extras().watch.take().map(|watch| watch.link);
+                if let Some(watch) = self.client.extras().watch.take() {
+                    (more.watched_on, more.redirect) = (Some(watch.link), watch.redirect);
+                }
                 more.preface = self.take_caching();
                 if transaction.writes_any {
                     transaction.access.keys.clear();
@@ -181,6 +200,16 @@ impl Serve<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Answers a malformed `EXEC`.
+    pub fn abort_transaction(&mut self, error: &str) {
+        self.client.extras().transaction = None;
+        self.unwatch();
+        self.refuse(format!(
+            "EXECABORT Transaction discarded because of: {}",
+            error.trim_start_matches("ERR ")
+        ));
     }
 
     pub fn discard(&mut self) {
@@ -198,8 +227,8 @@ impl Serve<'_> {
         }
         self.alone()?;
         let keys = self.keys(command, asked.args);
-        let fits =
-            keys.are_together && self.client.extras().watch.is_none_or(|watch| watch.slot == keys.slot);
+        let fits = keys.are_together
+            && self.client.extras().watch.as_ref().is_none_or(|watch| watch.slot == keys.slot);
         if fits || self.hub.view.is_one_server() {
             let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
             job.traits.on_own_link = true;
@@ -211,9 +240,10 @@ impl Serve<'_> {
     }
 
     /// Records that a node watches keys for the client.
-    pub fn note_watch(&mut self, slot: Option<Slot>) {
+    pub fn note_watch(&mut self, job: &Job, slot: Option<Slot>) {
+        let redirect = job.more.as_ref().and_then(|more| more.redirect.clone());
         let extras = self.client.extras();
-        let watch = extras.watch.get_or_insert(Watch { slot, link: extras.last_link });
+        let watch = extras.watch.get_or_insert(Watch { redirect, slot, link: extras.last_link });
         if watch.link != extras.last_link {
             watch.link = 0;
         }

@@ -18,6 +18,9 @@ const SUSPECT: Micros = 200_000;
 /// After this silence a link is given up, if its node does not answer the watcher either and is not the master any more.
 const ABANDON: Micros = 300_000;
 
+/// The time between two tries grows by this with each waiting client.
+const PER_WAITING_CLIENT: Micros = 200;
+
 /// How long a link stays that no client needs.
 const UNUSED: Micros = 30 * SECOND;
 
@@ -51,7 +54,9 @@ impl Worker {
     #[inline]
     pub(super) fn keep_up(&mut self) {
         let now = self.hub.now;
-        if !self.hub.parked.is_empty() && is_due(&mut self.timers.retry, now, micros(RETRY)) {
+        // A new view or a new link wakes the clients at once, so many of them can be tried less often.
+        let period = (self.hub.parked.len() as u64 * PER_WAITING_CLIENT).clamp(micros(RETRY), micros(CHECK));
+        if !self.hub.parked.is_empty() && is_due(&mut self.timers.retry, now, period) {
             self.hub.wake_parked(&mut self.clients);
         }
         if is_due(&mut self.timers.check, now, micros(CHECK)) {
@@ -83,6 +88,17 @@ impl Worker {
                 && link.node.weight.load(Relaxed) == 0;
             if is_expected {
                 hub.alarm();
+            }
+            let has_substitute =
+                || hub.view.masters().any(|other| other.id != link.node.id && other.answers.load(Relaxed));
+            if matches!(link.key.lane, Lane::Check | Lane::Login)
+                && is_expected
+                && silence > ABANDON
+                && has_substitute()
+            {
+                link.node.answers.store(false, Relaxed);
+                silent.push((index, silence));
+                continue;
             }
             let is_needed = !link.is_idle() || link.key.lane == Lane::Listener;
             if (is_replaced && is_needed && silence > ABANDON)

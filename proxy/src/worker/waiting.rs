@@ -5,13 +5,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use kv_data::command::Args;
 
 use super::Worker;
-use super::client::Phase;
 use super::link::Lane;
 use super::links::Unready;
 use super::listening::Kind;
+use super::login::{is_login_refused, log_out};
 use super::serve::{Later, Serve};
 use super::tracking::Tracking;
 use crate::freshness::Micros;
+
+/// For this long `WAIT` has the nodes asked for their offsets at each try.
+const EAGER: Micros = 50_000;
 
 /// What a request waits for.
 #[derive(Debug)]
@@ -59,9 +62,10 @@ impl Serve<'_> {
     }
 
     /// The error for a request that has needed a link since `since`; `None` if it can wait longer.
-    pub fn hopeless(&self, why: Unready, since: Micros) -> Option<Vec<u8>> {
+    pub fn hopeless(&mut self, why: Unready, since: Micros) -> Option<Vec<u8>> {
         let is_over = self.hub.now.saturating_sub(since) >= self.hub.max_wait;
         match why {
+            Unready::Denied(error) if is_login_refused(&error) => Some(log_out(self.client)),
             Unready::Denied(error) => Some(error),
             Unready::Failed(cause) => is_over.then(|| self.hub.gave_up(&cause)),
             Unready::Soon => is_over.then(|| self.hub.gave_up("the node does not answer")),
@@ -107,14 +111,26 @@ impl Serve<'_> {
         let written =
             Some(self.client.shards_written(view.map)).filter(|bits| *bits != 0).unwrap_or(u64::MAX);
         let shards = || view.shards.iter().enumerate().filter(|(index, _)| written & 1 << (index % 64) != 0);
+        let first_write = self.client.unconfirmed_since.map_or(u64::MAX, u64::from);
         let counts = shards()
             .map(|(_, shard)| shard.replicas.iter().filter(|node| node.as_of.load(Relaxed) > since).count());
-        let count = counts.min().unwrap_or(0);
-        let is_over = until.is_some_and(|until| self.hub.now >= until) || self.hub.ending.is_some();
-        if i64::try_from(count).is_ok_and(|count| count < wanted) && !is_over {
-            shards().flat_map(|(_, shard)| shard.nodes()).for_each(|node| node.hurry.notify_one());
+        let mut count = counts.min().unwrap_or(0);
+        // The replicas of a new master have all that it has, but it may lack the client's writes.
+        let may_be_lost = shards().any(|(_, shard)| shard.master.leads_since.load(Relaxed) > first_write);
+        let is_over =
+            may_be_lost || until.is_some_and(|until| self.hub.now >= until) || self.hub.ending.is_some();
+        let is_reached = i64::try_from(count).is_ok_and(|count| count >= wanted);
+        if !is_reached && !is_over {
+            // The longer the wait, the less often the nodes are asked out of turn.
+            if self.hub.random.u64(..=self.hub.now.saturating_sub(since)) < EAGER {
+                shards().flat_map(|(_, shard)| shard.nodes()).for_each(|node| node.hurry.notify_one());
+            }
             return false;
         }
+        if may_be_lost {
+            count = 0;
+        }
+        self.client.unconfirmed_since.take_if(|_| may_be_lost || (is_reached && count > 0));
         self.answer(|reply| reply.count(count));
         true
     }
@@ -125,16 +141,14 @@ impl Serve<'_> {
 
     /// Has the node end the client's blocking command. An element that is already on its way still reaches the client.
     pub fn release_blocked(&mut self) {
-        let own =
-            self.client.extras.iter().flat_map(|extras| &extras.links).filter(|key| key.lane == Lane::Own);
-        for key in own {
+        for key in
+            self.client.extras.iter().flat_map(|extras| &extras.links).filter(|key| key.lane == Lane::Own)
+        {
             let link = self.hub.links.find(key).and_then(|index| self.hub.links.all.get_mut(index));
-            match link.filter(|link| link.is_blocked()) {
-                Some(link) if link.has_unsent() => self.hub.parked.push(self.client.me),
-                Some(link) => link.socket.finish(),
-                None => {}
+            if let Some(link) = link.filter(|link| link.is_blocked() && !link.has_unsent()) {
+                link.socket.finish();
             }
         }
-        self.client.reach(Phase::Closing);
+        self.hub.park(self.client);
     }
 }

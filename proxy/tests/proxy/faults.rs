@@ -33,6 +33,7 @@ fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
     assert_eq!(client.next(), "1");
     assert!(client.next().starts_with("-UNCERTAIN "));
     assert_eq!([client.next(), client.next(), client.next(), client.next()], ["1", "2", "1", "1-1"]);
+    client.expect("WAIT 1 0", "0"); // a write of this client may be lost
     assert_eq!(reader.next(), "[[events [[1-1 [f v]]]]]");
     assert_eq!(worker.next(), "closed", "as when a single server dies");
     until("the subscriber is back", || client.ask("PUBLISH news hi") == "1");
@@ -71,6 +72,7 @@ fn no_request_fails_or_changes_its_order_while_slots_move() {
             progress();
             taker.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {giver_id}"), "OK");
             giver.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {taker_id}"), "OK");
+            proxy.client().expect("WATCH {a}new\nMULTI\nGET {a}new\nEXEC", "OK, OK, QUEUED, [nil]");
             for key in ["{a}1", "{a}2"] {
                 giver.expect(&format!("MIGRATE 127.0.0.1 {} {key} 0 60000", to.port), "OK");
                 progress();
@@ -92,9 +94,10 @@ fn no_request_fails_or_changes_its_order_while_slots_move() {
 fn a_shard_that_stands_still_fills_sockets_and_not_the_proxy() {
     let cluster = Server::cluster(2);
     let proxy = Proxy::start(&cluster[0], "maxWait: 1h\nmaxMemory: 32Mi");
-    let (mut healthy, [stuck, other]) = (proxy.client(), [1, 0].map(|shard| key_of(shard, 2)));
+    let (mut healthy, [stuck, other]) = (proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
     healthy.expect(&format!("MSET {stuck} 1 {other} 1"), "OK");
-    cluster[1].process.signal(Signal::STOP);
+    cluster[0].process.signal(Signal::STOP);
+    proxy.client().expect(&format!("MULTI\nGET {other}\nEXEC"), "OK, QUEUED, [1]");
     // The clients offer more than ten times what the proxy may hold.
     let pipeline = format!("SET {stuck} {}\r\n", "x".repeat(1000)).repeat(2000);
     let flood = |_| {
@@ -127,11 +130,18 @@ fn a_request_waits_no_longer_than_the_bound() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "maxWait: 2s");
     let mut client = proxy.client();
+    let mut selecting = proxy.client();
+    selecting.expect("PING", "PONG");
     client.expect("SET a 1", "OK");
     server.process.signal(Signal::STOP);
     client.send("INCR a\nGET a");
     assert!(client.next().starts_with("-UNCERTAIN "));
-    assert!(client.next().starts_with("-CLUSTERDOWN this request has not run"));
+    assert!(client.next().starts_with("-CLUSTERDOWN this request has changed nothing"));
+    client.expect_part(
+        "MULTI\nSET a 2\nEXEC",
+        "OK, QUEUED, -EXECABORT Transaction discarded because of: CLUSTERDOWN",
+    );
+    selecting.expect_part("SELECT 5\nSET b 1", "does not answer, closed");
     server.process.signal(Signal::CONT);
     client.expect("SET a 5\nPING", "OK, PONG");
     client.expect_part("PROXY SLOWLOG", " incr a ");

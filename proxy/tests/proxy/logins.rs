@@ -34,6 +34,7 @@ fn requests_run_as_the_user_of_their_client() {
         app.expect_part(denied, "-NOPERM");
     }
     admin.expect_part("CLIENT LIST", "name=shop");
+    admin.expect_part("SUBSCRIBE c\nUNSUBSCRIBE c\nAUTH app pw\nSUBSCRIBE c", "OK, -NOPERM");
     for request in ["PING", "GET other", "PROXY INFO", "HELLO 3", "MULTI"] {
         stranger.expect_part(request, "-NOAUTH");
     }

@@ -44,3 +44,13 @@ fn subscriptions_return_after_their_link_was_lost() {
     until("the subscriber is back", || other.ask("PUBLISH b hi") == "1");
     assert_eq!(subscriber.next(), ">[message b hi]");
 }
+
+#[test]
+fn a_subscriber_that_does_not_read_is_closed() {
+    let server = Server::start("--client-output-buffer-limit pubsub 0 0 0");
+    let proxy = Proxy::start(&server, "");
+    let (mut subscriber, mut publisher, message) = (proxy.client(), server.client(), "x".repeat(1 << 20));
+    subscriber.expect("SUBSCRIBE c", "[subscribe c 1]");
+    (0..64).for_each(|_| drop(publisher.ask(&format!("PUBLISH c {message}"))));
+    until("the subscriber is closed", || proxy.metric("evicted_clients_total", &[]) == Some(1.0));
+}

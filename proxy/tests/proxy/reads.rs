@@ -46,6 +46,9 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
         replaced.push(Instant::now());
         client.expect(&format!("GET own\nSET own {next}\nGET own"), &format!("{}, OK, {next}", next - 1));
         pooled.expect("GET own", &next.to_string());
+        client
+            .expect(&format!("RPUSH list {next}\nSORT list DESC LIMIT 0 1 STORE top"), &format!("{next}, 1"));
+        client.expect("LINDEX top 0", &next.to_string());
         let asked = Instant::now();
         let seen: usize = client.ask("GET theirs").parse().unwrap();
         oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| asked.duration_since(*at)));
@@ -80,4 +83,22 @@ fn the_nearest_replica_answers() {
     let before = [&master, &far].map(|server| reads(&proxy, server));
     client.ask(&["GET calm"; 50].join("\n"));
     assert_eq!([&master, &far].map(|server| reads(&proxy, server)), before);
+}
+
+#[test]
+fn a_key_that_has_left_its_shard_is_not_read_as_missing() {
+    let cluster = Server::cluster(2);
+    let replica = cluster[1].add_replica();
+    let proxy = Proxy::start(&cluster[1], "reads: {from: Replicas, maxStaleness: 1h}");
+    let (mut client, mut giver, mut taker) = (proxy.client(), cluster[1].client(), cluster[0].client());
+    let slot = kv_core::slot::key_slot(b"a");
+    giver.expect("SET a 1", "OK");
+    taker.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", giver.ask("CLUSTER MYID")), "OK");
+    giver.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", taker.ask("CLUSTER MYID")), "OK");
+    giver.expect(&format!("MIGRATE 127.0.0.1 {} a 0 60000\nWAIT 1 0", cluster[0].port), "OK, 1");
+    weight(&proxy, &replica, "InSync");
+    until("the replica is asked", || {
+        client.expect("GET a\nEXISTS a", "1, 1");
+        reads(&proxy, &replica) > 0.0
+    });
 }

@@ -114,6 +114,20 @@ impl Server {
         servers
     }
 
+    /// A replica of this master of a cluster, once the master lists it.
+    pub fn add_replica(&self) -> Self {
+        let replica = Self::start("--cluster-enabled yes");
+        replica.client().expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", self.port, self.bus_port), "OK");
+        let id = self.client().ask("CLUSTER MYID");
+        until("the replica knows its master", || {
+            replica.client().ask(&format!("CLUSTER REPLICATE {id}")) == "OK"
+        });
+        until("the master lists the replica", || {
+            self.client().ask("SET {a}offset 1\nCLUSTER SLOTS").contains(&format!(" {} ", replica.port))
+        });
+        replica
+    }
+
     pub fn client(&self) -> Client {
         Client::connect(self.port)
     }
