@@ -129,7 +129,7 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
         (
             "evicted_clients",
             "evicted_clients_total",
-            "Clients that were closed because of maxMemory.",
+            "Clients that were closed because they held too much memory.",
             stats.evicted_clients,
         ),
         ("total_retries", "retries_total", "Requests that came back without running.", stats.retries),

@@ -64,7 +64,7 @@ pub struct Stats {
     pub slow: VecDeque<Slow>,
     /// The estimated requests for the most used keys.
     pub keys: HashMap<Vec<u8>, u64>,
-    /// Clients that were closed because of `maxMemory`.
+    /// Clients that were closed because they held too much memory.
     pub evicted_clients: u64,
     /// The bytes that clients hold at present.
     pub memory: usize,
