@@ -12,8 +12,8 @@ FROM ${BUILD_IMAGE} AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --release --locked -p kv-node -p kv-operator --bins \
-    && install -D --strip --target-directory=/out target/release/kv-node target/release/kv-operator
+    cargo build --release --locked -p kv-node -p kv-operator -p kv-proxy --bins \
+    && install -D --strip --target-directory=/out target/release/kv-node target/release/kv-operator target/release/kv-proxy
 
 FROM ${BASE_IMAGE} AS operator
 COPY --from=build /out/kv-operator /kv-operator
@@ -23,6 +23,7 @@ CMD ["run"]
 
 FROM ${BASE_IMAGE} AS node
 COPY --from=build /out/kv-node /kv-node
+COPY --from=build /out/kv-proxy /kv-proxy
 USER 65532:65532
 WORKDIR /data
 EXPOSE 6379 9121

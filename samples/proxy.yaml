@@ -4,8 +4,9 @@ kind: KvCluster
 metadata:
   name: shop
 spec:
-  shards: 3
-  replicasPerShard: 1
+  shards: 2
+  # A shard of three nodes serves on while one is away, also without an operator.
+  replicasPerShard: 2
   storage:
     volume:
       size: 1Gi
