@@ -19,7 +19,7 @@ const NEEDED: &[&str] = &[
 ];
 
 /// Commands of Redis that do not exist here, but that many configurations rename. Neither name can be used.
-const ABSENT: &[&str] = &["lolwut", "module", "pfdebug", "pfselftest"];
+const ABSENT: &[&str] = &["lolwut"];
 
 /// The table with the new names. Set once, if any command was renamed.
 static RENAMED: OnceLock<Table> = OnceLock::new();
@@ -120,7 +120,7 @@ mod tests {
         let count = table::NODE.all().len();
         assert_eq!(found.all().len(), count - 1);
         assert!(found.all().all(|spec| spec.name != "flushall"));
-        assert!(names(&[("PFDEBUG", ""), ("pfselftest", "x")]).unwrap().lookup(b"x").is_none());
+        assert!(names(&[("LOLWUT", "x")]).unwrap().lookup(b"x").is_none());
     }
 
     #[test]
