@@ -41,6 +41,7 @@ pub(super) struct News {
 pub(super) struct Info {
     /// Why it is not ready; `None` if it is.
     pub not_ready: Option<String>,
+    /// Its connections, apart from the one that asks.
     pub clients: u64,
     /// The digest of its file of certificates; `None` without TLS.
     pub tls_digest: Option<String>,
@@ -55,10 +56,11 @@ impl Info {
             let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
             value.map(str::trim).filter(|value| !value.is_empty())
         };
+        let connections = field("connected_clients").and_then(|count| count.parse::<u64>().ok());
         let reason = || field("not_ready_reason").unwrap_or("it gives no reason");
         Self {
             not_ready: (field("ready") != Some("1")).then(|| reason().chars().take(LONGEST_REASON).collect()),
-            clients: field("connected_clients").and_then(|count| count.parse().ok()).unwrap_or_default(),
+            clients: connections.unwrap_or_default().saturating_sub(1),
             tls_digest: field("tls_digest").map(str::to_owned),
             has_map: field("maps_pushed") != Some("0"),
         }

@@ -73,7 +73,7 @@ async fn a_proxy_gets_each_map_while_another_hangs_and_gets_it_again_after_a_res
 #[tokio::test]
 async fn the_status_says_why_a_proxy_is_not_ready() {
     let (ready, _) =
-        proxy("a", "ready:1\r\nnot_ready_reason:\r\nconnected_clients:3\r\ntls_digest:d\r\n").await;
+        proxy("a", "ready:1\r\nnot_ready_reason:\r\nconnected_clients:4\r\ntls_digest:d\r\n").await;
     let (waiting, _) = proxy("b", "ready:0\r\nnot_ready_reason:shard 1 has no master\r\n").await;
     let broken =
         SightedProxy { presence: Presence::Exited, problem: Some("no image".into()), ..sighted("c", 0) };
