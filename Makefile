@@ -115,10 +115,16 @@ fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (
 
 .PHONY: bench
 bench: build ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in 3 minutes, print only)
-	$(TOOLS_ENV)
+	eval "$$(scripts/tools $(TOOLS) jq)"
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/performance.md)
+	$(if $(QUICK),,scripts/bench-proxy $(BIN))
+
+.PHONY: bench-proxy
+bench-proxy: build ## Measure the proxy beside Envoy (KV_ENVOY) and predixy (KV_PREDIXY); the output is for docs/performance.md
+	eval "$$(scripts/tools $(TOOLS) jq)"
+	scripts/bench-proxy $(BIN)
 
 .PHONY: bench-tls
 bench-tls: programs ## Measure requests with TLS beside Debian's redis-server

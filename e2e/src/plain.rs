@@ -39,7 +39,9 @@ pub struct Report {
     pub uncertain: BTreeMap<String, u64>,
     /// Connections that were closed by the other side.
     pub closed: u64,
-    /// Other errors, wrong replies, and connections that could not be made.
+    /// How many other errors and wrong replies there were, and connections that could not be made.
+    pub failed: u64,
+    /// The first of these failures.
     pub failures: Vec<String>,
 }
 
@@ -106,6 +108,7 @@ impl Load {
             let one = thread.join().unwrap_or_else(panicked);
             all.answered += one.answered;
             all.closed += one.closed;
+            all.failed += one.failed;
             all.uncertain.extend(one.uncertain);
             all.failures.extend(one.failures);
         }
@@ -263,6 +266,11 @@ impl Client {
                 *self.report.uncertain.entry(counter.key.clone()).or_default() += 1;
                 return;
             }
+            // Other proxies do not say whether a failed write has run. Later reads must not count as failures for that.
+            (Request::Set(_) | Request::Increment(_), Value::ServerError(_)) => {
+                counter.most += 1;
+                false
+            }
             (Request::Set(_), Value::Okay) => {
                 (counter.least, counter.most) = (most + 1, most + 1);
                 true
@@ -288,6 +296,7 @@ impl Client {
     }
 
     fn fail(&mut self, text: String) {
+        self.report.failed += 1;
         if self.report.failures.len() < KEPT {
             self.report.failures.push(text);
         }

@@ -199,6 +199,9 @@ struct Page {
 
 type Label = (&'static str, String);
 
+/// The value of a metric for a node, if it has one, perhaps with a further label.
+type OfNode<'a> = dyn Fn(&NodeStatus) -> Option<(Option<Label>, f64)> + 'a;
+
 /// Writes the series of one metric.
 fn family(
     page: &mut DescriptorEncoder<'_>,
@@ -254,7 +257,7 @@ impl Collector for Page {
             None,
         )?;
 
-        let mut by_node = |name, help, value: &dyn Fn(&NodeStatus) -> Option<(Option<Label>, f64)>| {
+        let mut by_node = |name, help, value: &OfNode<'_>| {
             let series = status.nodes.iter().filter_map(|status| {
                 let (label, value) = value(status)?;
                 let labels = [("node", status.node.address.to_string()), ("shard", status.shard.to_string())];

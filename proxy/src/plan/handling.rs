@@ -72,6 +72,8 @@ pub enum Local {
     Quit,
     Ping,
     Echo,
+    /// `READONLY` and `READWRITE`. The settings of the proxy decide who answers reads.
+    Preference,
     Client,
     Proxy,
     Multi,
@@ -102,6 +104,7 @@ impl Handling {
             ("quit", _) => Self::Local(Local::Quit),
             ("ping", _) => Self::Local(Local::Ping),
             ("echo", _) => Self::Local(Local::Echo),
+            ("readonly" | "readwrite", _) => Self::Local(Local::Preference),
             ("client", "help") => Self::Forward,
             ("client", "pause" | "unpause") => Self::Urgent(First),
             ("client", _) => Self::Local(Local::Client),
@@ -145,7 +148,7 @@ impl Handling {
             ("config", "set" | "resetstat" | "rewrite")
             | ("acl", "setuser" | "deluser" | "load" | "save") => Self::Nodes,
 
-            ("cluster" | "readonly" | "readwrite" | "asking" | "clusterscan", _) => Self::Refuse(NO_CLUSTER),
+            ("cluster" | "asking" | "clusterscan", _) => Self::Refuse(NO_CLUSTER),
             ("shutdown" | "replicaof" | "slaveof" | "failover" | "sync" | "psync" | "replconf", _)
             | ("kv" | "waitaof" | "waitoffset", _)
             | ("script", "debug")

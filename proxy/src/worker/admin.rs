@@ -12,7 +12,7 @@ use kv_data::command::Args;
 use super::Worker;
 use super::client::{Client, ClientRef, Phase, Replies};
 use super::job::{Finish, Route};
-use super::listening::Kind;
+use super::listing::{Filter, describe};
 use super::login::{self, BAD_NAME, Identity, Login};
 use super::serve::{Later, Serve};
 use crate::health;
@@ -36,121 +36,6 @@ const HELP: [&str; 9] = [
     "MAP <map> [<zones>]",
     "    Take the map of a KvCluster. The operator sends this.",
 ];
-
-/// The clients that `CLIENT LIST` or `CLIENT KILL` concern.
-#[derive(Clone, Debug, Default)]
-struct Filter {
-    ids: Vec<u64>,
-    /// Fields of `CLIENT LIST` with the values that they must have.
-    fields: Vec<String>,
-    is_subscriber: Option<bool>,
-    least_age: u64,
-    spared: Option<u64>,
-}
-
-impl Filter {
-    fn parse(args: Args<'_>, spared: Option<u64>) -> Result<Self, String> {
-        let (mut filter, mut at) = (Self { spared, ..Self::default() }, 2);
-        while at < args.len() {
-            let value = String::from_utf8_lossy(args.get(at + 1).ok_or("ERR syntax error")?);
-            let number = |at| args.integer(at).ok().and_then(|number| u64::try_from(number).ok());
-            match (
-                String::from_utf8_lossy(args.at(at)).to_ascii_lowercase().as_str(),
-                value.to_ascii_lowercase().as_str(),
-            ) {
-                ("id", _) => {
-                    filter.ids.push(
-                        number(at + 1)
-                            .filter(|id| *id > 0)
-                            .ok_or("ERR client-id should be greater than 0")?,
-                    );
-                    while let Some(id) = number(at + 2) {
-                        filter.ids.push(id);
-                        at += 1;
-                    }
-                }
-                (name @ ("addr" | "laddr" | "user" | "name" | "db"), _) => {
-                    filter.fields.push(format!("{name}={value}"))
-                }
-                ("type", kind @ ("normal" | "pubsub")) => filter.is_subscriber = Some(kind == "pubsub"),
-                ("type", "master" | "primary" | "replica" | "slave") => filter.ids.push(0),
-                ("type", _) => {
-                    return Err(format!("ERR Unknown client type '{}'", wire::shown(value.as_bytes())));
-                }
-                ("maxage", _) => filter.least_age = number(at + 1).ok_or("ERR syntax error")?,
-                ("skipme", "yes") => {}
-                ("skipme", "no") => filter.spared = None,
-                _ => return Err("ERR syntax error".into()),
-            }
-            at += 2;
-        }
-        Ok(filter)
-    }
-
-    /// The clients of a worker that fit, each with its line.
-    fn apply(&self, worker: &Worker) -> Vec<(ClientRef, String)> {
-        let fits = |client: &&Client| {
-            let is_subscriber = client.has(|extras| extras.listening.is_subscriber());
-            (self.ids.is_empty() || self.ids.contains(&client.me.id))
-                && self.spared != Some(client.me.id)
-                && client.phase < Phase::Leaving
-                && self.is_subscriber.is_none_or(|wanted| wanted == is_subscriber)
-                && worker.hub.now.saturating_sub(client.connected) / 1_000_000 >= self.least_age
-        };
-        let is_blocked = |client: &Client| {
-            client.busy.as_ref().and_then(|busy| busy.pipeline.front()).is_some_and(|job| job.traits.blocks)
-        };
-        let clients = worker.clients.iter().map(|(_, client)| client).filter(fits);
-        let lines = clients.map(|client| (client.me, describe(client, is_blocked(client), &worker.hub)));
-        lines
-            .filter(|(_, line)| self.fields.iter().all(|field| line.split([' ', '\n']).any(|it| it == field)))
-            .collect()
-    }
-}
-
-/// The line of a client in `CLIENT LIST`.
-fn describe(client: &Client, is_blocked: bool, hub: &super::hub::Hub) -> String {
-    let address =
-        |address: std::io::Result<std::net::SocketAddr>| address.map(|it| it.to_string()).unwrap_or_default();
-    let seconds = |since: u64| hub.now.saturating_sub(since) / 1_000_000;
-    let (extras, identity) = (client.extras.as_deref(), &client.profile.identity);
-    let count = |kind| extras.map_or(0, |extras| extras.listening.count(kind));
-    let queued =
-        extras.and_then(|extras| extras.transaction.as_ref()).map(|transaction| i64::from(transaction.len()));
-    let flags = [
-        (count(Kind::Monitor) > 0, 'O'),
-        (client.has(|extras| extras.listening.is_subscriber()), 'P'),
-        (queued.is_some(), 'x'),
-        (is_blocked, 'b'),
-        (client.has(|extras| extras.tracking.is_some()), 't'),
-        (identity.no_touch, 'T'),
-    ];
-    let flags: String = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
-    let (name, library, version) =
-        client.names.as_deref().map_or(("", "", ""), |it| (&it.name, &it.library, &it.version));
-    let omem = client.busy.as_ref().map_or(0, |busy| busy.output.len());
-    format!(
-        "id={} addr={} laddr={} fd={} name={name} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} qbuf=0 qbuf-free=0 argv-mem=0 \
-         multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={omem} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={library} lib-ver={version}\n",
-        client.me.id,
-        address(client.socket.tcp.peer_addr()),
-        address(client.socket.tcp.local_addr()),
-        std::os::fd::AsRawFd::as_raw_fd(&client.socket.tcp),
-        seconds(client.connected),
-        seconds(client.active),
-        if flags.is_empty() { "N" } else { &flags },
-        identity.db,
-        count(Kind::Channel),
-        count(Kind::Pattern),
-        count(Kind::ShardChannel),
-        queued.unwrap_or(-1),
-        client.charged + size_of::<Client>(),
-        client.last_command.and_then(|id| hub.view.table.get(id)).map_or("NULL", |command| &command.name),
-        identity.user().escape_ascii().to_string().replace(' ', "\\x20"),
-        Serve::redirection(client),
-        if identity.resp3 { 3 } else { 2 },
-    )
-}
 
 impl Worker {
     /// The client with this id.
@@ -291,7 +176,7 @@ impl Serve<'_> {
     pub fn run_permitted(&mut self, args: Args<'_>) {
         let subcommand = args.at(1).to_ascii_lowercase();
         match subcommand.as_slice() {
-            b"list" => match Filter::parse(args, None) {
+            b"list" => match Filter::parse(args, self.client.me.id, false) {
                 Ok(filter) => self.ask_workers(
                     move |worker| filter.apply(worker).into_iter().map(|(_, line)| line).collect::<String>(),
                     |serve, lines| serve.answer(|reply| reply.verbatim(lines.concat())),
@@ -322,8 +207,8 @@ impl Serve<'_> {
     fn kill(&mut self, args: Args<'_>) {
         let is_old_form = args.len() == 3;
         let filter = match is_old_form {
-            true => Filter::parse(Args::new(&[b"", b"", b"addr", args.at(2)]), None),
-            false => Filter::parse(args, Some(self.client.me.id)),
+            true => Filter::parse(Args::new(&[b"", b"", b"addr", args.at(2)]), self.client.me.id, false),
+            false => Filter::parse(args, self.client.me.id, true),
         };
         let (filter, me) = match filter {
             Ok(filter) => (filter, self.client.me.id),

@@ -92,6 +92,8 @@ pub(super) struct Link {
     pub is_ready: bool,
     /// The id that the node has given this connection.
     pub id_at_node: i64,
+    /// The database that the link has selected.
+    pub db: i64,
     pub input: Vec<u8>,
     pub scanner: Scanner,
     /// The scripts that were loaded on this link.
@@ -129,6 +131,7 @@ impl Link {
             socket,
             is_ready: false,
             id_at_node: 0,
+            db: 0,
             input: Vec::new(),
             scanner: Scanner::default(),
             scripts: HashSet::default(),

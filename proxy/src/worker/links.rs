@@ -203,6 +203,7 @@ impl Hub {
         }
         self.links.last_serial += 1;
         let mut link = Link::new(key, self.links.last_serial, Arc::clone(node), owner, socket);
+        link.db = profile.unwrap_or(&client.profile).identity.db;
         for (request, is_optional) in
             self.setup(profile.unwrap_or(&client.profile), key.lane).into_iter().chain(tracking)
         {

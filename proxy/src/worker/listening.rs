@@ -2,6 +2,9 @@
 //!
 //! Each node of a cluster gets all published messages, so one node, the client's *home*, provides these. Each master tells only of its
 //! own keys, so keyspace notifications come from all masters.
+//!
+//! A client that loses its home is closed, because that is how libraries learn of lost messages. Only the death of a master is hidden:
+//! the client moves to another node while the election runs.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -90,6 +93,8 @@ pub(super) struct Listening {
     /// What each node, by its id, was asked for on the client's link.
     asked: HashMap<u64, Names>,
     home: Option<Arc<Node>>,
+    /// The map under which the client has moved away from a master that ended.
+    moved_under: Option<u64>,
     /// The error with which a node has refused a subscription.
     error: Option<Vec<u8>>,
 }
@@ -112,13 +117,23 @@ impl Listening {
     }
 
     /// Forgets what a node was asked for, since its link has ended.
-    pub fn forget(&mut self, node: u64) {
+    pub fn forget(&mut self, node: u64, view: &View) {
         self.asked.remove(&node);
-        self.home.take_if(|home| home.id == node);
+        if self.home.take_if(|home| home.id == node).is_some_and(|home| view.is_master(&home))
+            && self.needs_home()
+        {
+            let mut others = view.masters().chain(view.nodes());
+            self.home = others.find(|other| other.id != node && other.answers.load(Relaxed)).cloned();
+            self.moved_under = Some(view.map);
+        }
+    }
+
+    fn needs_home(&self) -> bool {
+        self.shown_count(Kind::Channel) > 0
     }
 
     pub fn forget_all(&mut self) {
-        (self.asked, self.home) = (HashMap::default(), None);
+        self.asked.clear();
     }
 
     /// The nodes that must have a subscription.
@@ -342,13 +357,16 @@ impl Serve<'_> {
     /// Brings subscriptions and tracking to the nodes that must have them now.
     pub fn restore(&mut self) {
         let view = Rc::clone(&self.hub.view);
-        // A former master of a cluster still gets all messages, so a client stays there for as long as that answers.
-        let is_member = |home: &Node| {
-            view.kind.is_cluster && home.answers.load(Relaxed) && view.nodes().any(|node| node.id == home.id)
-        };
-        let is_gone = |home: &mut Arc<Node>| !view.is_master(home) && !is_member(home);
-        if let Some(home) = self.listening().home.take_if(is_gone) {
+        // Any node of a cluster gets all messages. Outside a cluster, a replica does so only until another one is promoted.
+        let has_messages = view.kind.is_cluster || self.listening().moved_under == Some(view.map);
+        let is_member =
+            |home: &Node| home.answers.load(Relaxed) && view.nodes().any(|node| node.id == home.id);
+        let is_fit = |home: &Node| view.is_master(home) || (has_messages && is_member(home));
+        if let Some(home) = self.listening().home.take_if(|home| !is_fit(home)) {
             self.drop_listener(home.id);
+        }
+        if self.listening().home.is_none() && self.listening().needs_home() {
+            return self.client.reach(Phase::Closing);
         }
         let mut outcome = self.restore_tracking();
         for kind in Kind::ALL {
@@ -380,7 +398,7 @@ impl Serve<'_> {
     fn drop_listener(&mut self, node: u64) {
         let key = LinkKey { owner: self.client.me.id, node, lane: Lane::Listener };
         self.hub.links.close(&key);
-        self.listening().forget(node);
+        self.client.extras().listening.forget(node, &self.hub.view);
         self.client.extras().needs_restoring = true;
         self.lose_tracking(key);
     }
@@ -433,6 +451,10 @@ impl Serve<'_> {
         let was_asked = listening.asked.get(&node.id).is_some_and(|asked| asked.has(kind, name));
         if is_source && was_asked && listening.confirmed.has(kind, name) {
             match (self.client.protocol(), bytes.strip_prefix(b">")) {
+                // A client that publishes to itself gets the reply first, as from a server.
+                (Protocol::Resp3, _) if self.busy.pipeline.front().is_some_and(|job| !job.traits.blocks) => {
+                    self.push_behind(bytes, true)
+                }
                 (Protocol::Resp2, Some(items)) => self.push(&[b"*", items].concat()),
                 _ => self.push(bytes),
             }

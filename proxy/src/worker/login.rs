@@ -11,7 +11,7 @@ use kv_data::resp::Protocol;
 
 use super::client::{Client, Phase, Replies};
 use super::job::{Finish, Job, Route, Then};
-use super::link::Lane;
+use super::link::{Expect, Lane};
 use super::serve::{Asked, Later, Serve};
 use crate::freshness::Micros;
 use crate::pipeline::Access;
@@ -322,6 +322,7 @@ impl Serve<'_> {
 
     /// Gives the client a profile that a node has accepted, and tells it so.
     pub fn assume(&mut self, profile: Rc<Profile>, greeting: Greeting) {
+        let was_untouched = self.client.profile.identity.no_touch;
         let is_other_user = profile.identity.login != self.client.profile.identity.login;
         if self.client.login != Login::Own || is_other_user {
             self.client.login = Login::Done;
@@ -331,8 +332,10 @@ impl Serve<'_> {
             extras.listening.forget_all();
             extras.needs_restoring = true;
         }
-        let has_changed = std::mem::replace(&mut self.client.profile, profile).id != self.client.profile.id;
-        if has_changed && self.close_links(Lane::Own) {
+        let has_changed = std::mem::replace(&mut self.client.profile, Rc::clone(&profile)).id != profile.id;
+        if has_changed && !is_other_user && profile.identity.no_touch == was_untouched {
+            self.adapt_links();
+        } else if has_changed && self.close_links(Lane::Own) {
             self.invalidate_all();
             self.client.extras().needs_restoring = true;
         }
@@ -354,6 +357,31 @@ impl Serve<'_> {
                 .for_each(|word| reply.bulk(word.as_bytes()));
             reply.array(0);
         });
+    }
+
+    /// Gives the client's own links its new database and protocol. They keep the keys that they watch and track.
+    fn adapt_links(&mut self) {
+        let Identity { db, resp3, .. } = self.client.profile.identity;
+        for key in
+            self.client.extras.iter().flat_map(|extras| &extras.links).filter(|key| key.lane == Lane::Own)
+        {
+            let Some(link) = self.hub.links.find(key).and_then(|index| self.hub.links.writable(index)) else {
+                continue;
+            };
+            link.is_ready = false;
+            link.send(
+                &wire::request(&[b"HELLO", if resp3 { b"3" } else { b"2" }]),
+                Expect::Setup { is_optional: false },
+                self.hub.now,
+            );
+            if std::mem::replace(&mut link.db, db) != db {
+                link.send(
+                    &wire::request(&[b"SELECT", db.to_string().as_bytes()]),
+                    Expect::Setup { is_optional: false },
+                    self.hub.now,
+                );
+            }
+        }
     }
 
     /// Closes the client's own links of a lane. Returns whether there were any.

@@ -13,6 +13,7 @@ mod job;
 mod link;
 mod links;
 mod listening;
+mod listing;
 mod login;
 mod replies;
 mod requests;

@@ -197,9 +197,17 @@ impl Serve<'_> {
         let Some((job, access)) = self.busy.pipeline.get(ticket) else { return false };
         let must_split = job.traits.can_split && error.starts_with(b"CROSSSLOT ");
         let is_unconfirmed_read = !access.writes && error.starts_with(b"UNCERTAIN ");
+        let leads_since = node.leads_since.load(Relaxed);
+        let is_new = leads_since > 0 && self.hub.now.saturating_sub(leads_since) < self.hub.max_wait;
         let redirect = match Refusal::of(error) {
             Some(Refusal::Moved { host, port }) => Some((host, port, false)),
             Some(Refusal::Ask { host, port }) => Some((host, port, true)),
+            // With `min-replicas-to-write`, that passes only when the replicas of a new master have found it.
+            Some(Refusal::NotNow)
+                if error.starts_with(b"NOREPLICAS ") && !self.hub.view.kind.is_kv && !is_new =>
+            {
+                return false;
+            }
             Some(Refusal::NotNow) => None,
             None if must_split || is_unconfirmed_read => None,
             None => return false,
@@ -236,7 +244,7 @@ impl Serve<'_> {
         let extras = self.client.extras();
         extras.links.retain(|own| *own != key);
         if key.lane == Lane::Listener {
-            extras.listening.forget(key.node);
+            extras.listening.forget(key.node, &self.hub.view);
         }
         if was_ready {
             extras.needs_restoring = true;

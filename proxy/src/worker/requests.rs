@@ -115,6 +115,7 @@ impl Serve<'_> {
             Local::Ping if args.len() > 2 => self.refuse(command.arity_error()),
             Local::Ping => self.ping(args.get(1)),
             Local::Echo => self.answer(|reply| reply.bulk(args.at(1))),
+            Local::Preference => self.answer(|reply| reply.ok()),
             Local::Quit => {
                 self.answer(|reply| reply.ok());
                 self.client.reach(Phase::Closing);

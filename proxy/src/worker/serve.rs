@@ -297,6 +297,11 @@ impl Serve<'_> {
     /// Sends bytes that the client has not asked for. They overtake no reply that has arrived: an invalidation must not come before
     /// the value that it concerns.
     pub fn push(&mut self, bytes: &[u8]) {
+        self.push_behind(bytes, self.busy.pipeline.holds_replies() || !self.busy.gathered.0.is_empty());
+    }
+
+    /// Sends bytes that the client has not asked for: at once, or after the replies to its open requests.
+    pub fn push_behind(&mut self, bytes: &[u8], is_behind: bool) {
         if self.client.phase >= Phase::Closing {
             return;
         }
@@ -305,7 +310,7 @@ impl Serve<'_> {
             self.hub.stats.evicted_clients += 1;
             return self.client.reach(Phase::Broken);
         }
-        if self.busy.pipeline.holds_replies() || !self.busy.gathered.0.is_empty() {
+        if is_behind {
             return self.append(bytes.to_vec());
         }
         self.busy.output.extend_from_slice(bytes);

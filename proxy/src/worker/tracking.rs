@@ -94,8 +94,8 @@ impl Hub {
         words.extend(tracking.flags().map(|flag| flag.as_bytes()));
         words.extend(tracking.prefixes.iter().flat_map(|prefix| [b"PREFIX", prefix.as_slice()]));
         let listener;
-        // A link in RESP2 gets no pushes.
-        if client.protocol() == Protocol::Resp2 {
+        // The client may speak RESP2, in which its own link gets no pushes.
+        if tracking.redirect.is_some() {
             let index = self.link(client, None, node, Lane::Listener)?;
             listener = self.links.all.get(index).map_or(0, |link| link.id_at_node).to_string();
             words.extend([b"REDIRECT", listener.as_bytes()]);
@@ -130,9 +130,10 @@ impl Serve<'_> {
 
     fn track(&mut self, new: Tracking) {
         let earlier = self.client.extras().tracking.replace(new.clone());
-        // The nodes do not know where invalidations go from here.
-        let is_same =
-            earlier.clone().is_some_and(|earlier| Tracking { redirect: new.redirect, ..earlier } == new);
+        // The nodes do not know which client gets the invalidations from here.
+        let is_same = earlier.clone().is_some_and(|earlier| {
+            Tracking { redirect: earlier.redirect.and(new.redirect).or(earlier.redirect), ..earlier } == new
+        });
         if !is_same && self.close_links(Lane::Own) && earlier.as_ref().is_some_and(|earlier| !earlier.bcast) {
             self.invalidate_all();
         }
@@ -179,13 +180,15 @@ impl Serve<'_> {
 
     /// Deals with the end of a link on which invalidations came.
     pub fn lose_tracking(&mut self, key: LinkKey) {
-        if !self.client.has(|extras| extras.tracking.is_some()) {
+        let Some(is_redirected) =
+            self.client.extras().tracking.as_ref().map(|tracking| tracking.redirect.is_some())
+        else {
             return;
-        }
+        };
         // The link with the requests still redirects to the listener that has ended.
         let own = LinkKey { lane: Lane::Own, ..key };
         if let Some(link) = self.hub.links.find(&own).and_then(|index| self.hub.links.all.get_mut(index))
-            && self.client.protocol() == Protocol::Resp2
+            && is_redirected
         {
             link.socket.finish();
         }

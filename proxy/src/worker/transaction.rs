@@ -63,7 +63,7 @@ pub(super) struct Watch {
 impl Serve<'_> {
     pub fn multi(&mut self) -> Result<(), Later> {
         if self.client.has(|extras| extras.transaction.is_some()) {
-            self.answer_with(&wire::error("ERR MULTI calls can not be nested"));
+            self.refuse("ERR Command 'multi' not allowed inside a transaction");
         } else if self.client.profile.may_multi_until.get() > self.hub.now {
             self.open_transaction();
         } else {
@@ -141,9 +141,8 @@ impl Serve<'_> {
             _ => None,
         };
         match objection {
-            Some(why) => {
-                self.refuse(format!("ERR Command not allowed inside a transaction: '{}' {why}", command.name))
-            }
+            Some(why) => self
+                .refuse(format!("ERR Command '{}' not allowed inside a transaction: it {why}", command.name)),
             None => self.queue(view, command, asked),
         }
         true
@@ -222,7 +221,7 @@ impl Serve<'_> {
 
     pub fn watch(&mut self, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         if self.client.has(|extras| extras.transaction.is_some()) {
-            self.answer_with(&wire::error("ERR WATCH inside MULTI is not allowed"));
+            self.refuse("ERR Command 'watch' not allowed inside a transaction");
             return Ok(());
         }
         self.alone()?;

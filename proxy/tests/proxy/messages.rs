@@ -34,15 +34,16 @@ fn a_subscriber_gets_each_message_and_each_notification_once() {
 }
 
 #[test]
-fn subscriptions_return_after_their_link_was_lost() {
+fn a_subscriber_that_may_have_lost_messages_is_closed() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "");
-    let (mut subscriber, mut other) = (proxy.client(), proxy.client());
+    let mut subscriber = proxy.client();
     subscriber.ask("HELLO 3");
     subscriber.expect("SUBSCRIBE a\nSET k 1\nSUBSCRIBE b", ">[subscribe a 1], OK, >[subscribe b 2]");
-    server.client().expect("CLIENT KILL TYPE pubsub", "1");
-    until("the subscriber is back", || other.ask("PUBLISH b hi") == "1");
+    subscriber.expect("PUBLISH b hi", "1");
     assert_eq!(subscriber.next(), ">[message b hi]");
+    server.client().expect("CLIENT KILL TYPE pubsub", "1");
+    assert_eq!(subscriber.next(), "closed");
 }
 
 #[test]
