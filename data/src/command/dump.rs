@@ -90,9 +90,12 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.effects.changed(1);
     // Replicas may be a Redis of another version. If not all versions read the payload, the value is dumped again in
     // the common form.
+    let times_follow = key.len() <= dump::LONGEST_REPEATED_KEY;
     let common = match ctx.keyspace.find(at, key).map(|entry| entry.value) {
         // No form of these is common, so the times follow as commands.
-        Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0 => Some(dump::dump_without_times(hash)),
+        Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0 && times_follow => {
+            Some(dump::dump_without_times(hash))
+        }
         Some(value) if !restored.is_common => Some(dump::dump(value)),
         _ => None,
     };
@@ -101,9 +104,8 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let mut effect: Vec<&[u8]> = vec![b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
     effect.extend(args.from(4).iter().filter(|word| !is_flag(word)));
     ctx.effects.replicate(&effect);
-    for (time, field) in
-        ctx.keyspace.peek_as::<Hash>(at, key).ok().flatten().into_iter().flat_map(Hash::expiring)
-    {
+    let hash = ctx.keyspace.peek_as::<Hash>(at, key).ok().flatten().filter(|_| times_follow);
+    for (time, field) in hash.into_iter().flat_map(Hash::expiring) {
         ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
     }
     Ok(())

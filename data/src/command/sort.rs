@@ -8,7 +8,7 @@ use kv_core::slot::key_slot;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::value::{End, List};
-use crate::keyspace::{Expire, ValueRef};
+use crate::keyspace::{Expire, ExpiryMode, ValueRef};
 use crate::resp::parse_f64;
 
 data_commands! { Generic;
@@ -51,6 +51,10 @@ impl<'a> Pattern<'a> {
         let (at, key) = (ctx.at(), [before, element, after].concat());
         match field {
             Some(field) => {
+                // A replica runs SORT with STORE again, and would see a field that is only hidden.
+                if ctx.keyspace.expiry_mode() == ExpiryMode::Delete {
+                    ctx.keyspace.lapse_if_due(at, &key, std::iter::once(field));
+                }
                 let hash = ctx.keyspace.read_hash(at, &key).ok()??;
                 hash.get(field).map(|value| value.into())
             }

@@ -36,6 +36,9 @@ pub struct Restored {
     pub is_common: bool,
 }
 
+/// The longest key that is repeated in a command for each field that expires. The times of a longer one stay in its payload.
+pub const LONGEST_REPEATED_KEY: usize = 1024;
+
 /// The payload of a value.
 #[must_use]
 pub fn dump(value: ValueRef<'_>) -> Vec<u8> {

@@ -121,3 +121,34 @@ fn times_move_with_their_slot() {
     pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
     assert!(is_filled(&pair.nodes[1]));
 }
+
+#[test]
+fn a_sorted_copy_of_an_expired_field_is_the_same_at_a_replica() {
+    let master = Process::node(&DEBUG);
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    let (mut writer, mut reader) = (Wire::connect(&master), Wire::connect(&replica));
+    for command in ["DEBUG SET-ACTIVE-EXPIRE 0", "RPUSH list 1", "HSETEX w1 PX 1 FIELDS 1 f old"] {
+        writer.run(command);
+    }
+    until("the field has expired", || writer.run("HEXISTS w1 f") == ":0");
+    writer.run("SORT list BY nosort GET w*->f STORE copy");
+    until("the replica has the copy", || reader.run("EXISTS copy") == ":1");
+    assert_eq!(reader.run("LINDEX copy 0"), r#""""#);
+}
+
+#[test]
+fn a_long_key_is_not_repeated_for_each_field() {
+    let mut pair = Pair::new();
+    let (mut client, key) = (Wire::connect(&pair.nodes[0]), format!("{{k}}{}", "x".repeat(20_000)));
+    let fields: String = (0..500).map(|n| format!(" f{n} v")).collect();
+    client.run(&format!("HSETEX {key} EX 1000 FIELDS 500{fields}"));
+    let restore = "return redis.call('restore', KEYS[1], 0, redis.call('dump', KEYS[1]), 'replace')";
+    client.send(&["EVAL", restore, "1", &key]);
+    assert_eq!(client.read(), "+OK");
+    pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
+    assert!(!Wire::connect(&pair.nodes[1]).run(&format!("HTTL {key} FIELDS 1 f499")).contains('-'));
+    for node in &pair.nodes {
+        assert!(node.info("master_repl_offset").parse::<usize>().unwrap() < 20 * key.len());
+    }
+}

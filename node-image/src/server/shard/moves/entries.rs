@@ -4,7 +4,7 @@ use kv_core::slot::Slot;
 
 use super::streams::push_stream;
 use crate::keyspace::{EntryRef, Tracking, Usage, ValueRef};
-use crate::persist::rdb::dump::dump;
+use crate::persist::rdb::dump::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
 
 /// About how many bytes of a collection are put into one command.
@@ -107,6 +107,9 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
             let mut parts = Parts::new(out, b"SADD", key);
             set.iter().for_each(|member| parts.add(&[&member]));
             parts.end();
+        }
+        ValueRef::Hash(hash) if key.len() > LONGEST_REPEATED_KEY && hash.first_expiry() != 0 => {
+            encode(out, &[b"RESTORE", key, b"0", &dump(entry.value)]);
         }
         ValueRef::Hash(hash) => {
             let mut parts = Parts::new(out, b"HSET", key);
