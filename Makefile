@@ -23,8 +23,8 @@ help: ## List the targets
 ##@ Run
 
 .PHONY: programs
-programs: # what a local cluster needs: to compile the client of Kubernetes, too, takes twice as long
-	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator --no-default-features
+programs: # what a local cluster needs: the operator without the client of Kubernetes, and not optimised, since no request passes it
+	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator --no-default-features --config profile.release.package.kv-operator.opt-level=0
 
 .PHONY: build
 build: ## Build the programs, optimised
