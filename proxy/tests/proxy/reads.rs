@@ -19,6 +19,7 @@ fn reads(proxy: &Proxy, server: &Server) -> f64 {
 }
 
 fn until_it_answers(proxy: &Proxy, client: &mut Client, replica: &Server) {
+    weight(proxy, replica, "InSync");
     let before = reads(proxy, replica);
     until("the replica answers reads", || client.ask("GET calm") == "nil" && reads(proxy, replica) > before);
 }
@@ -46,9 +47,7 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
         replaced.push(Instant::now());
         client.expect(&format!("GET own\nSET own {next}\nGET own"), &format!("{}, OK, {next}", next - 1));
         pooled.expect("GET own", &next.to_string());
-        client
-            .expect(&format!("RPUSH list {next}\nSORT list DESC LIMIT 0 1 STORE top"), &format!("{next}, 1"));
-        client.expect("LINDEX top 0", &next.to_string());
+
         let asked = Instant::now();
         let seen: usize = client.ask("GET theirs").parse().unwrap();
         oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| asked.duration_since(*at)));
@@ -66,6 +65,23 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
     until_it_answers(&proxy, &mut client, &held);
     drop((good, held));
     client.expect(&["GET own"; 20].join("\n"), &["0"; 20].join(", "));
+}
+
+#[test]
+fn a_replica_answers_for_all_keys_but_those_whose_writes_it_lacks() {
+    let master = Server::start("");
+    let relay = Relay::to(master.port);
+    let replica = Server::replica_of(relay.port);
+    let proxy = Proxy::start(&master, "reads: {from: Replicas, maxStaleness: 1h}");
+    let (mut client, mut pooled) = (proxy.client(), proxy.client());
+    until_it_answers(&proxy, &mut client, &replica);
+    relay.hold(true);
+    master.client().expect("SET theirs 1", "OK");
+    client.expect("RPUSH own 1\nLLEN own", "1, 1");
+    pooled.expect("LLEN own", "1");
+    until("the replica shows its old data", || client.ask("GET theirs") == "nil");
+    client.expect("SORT own STORE copy", "1");
+    client.expect("LLEN copy", "1");
 }
 
 #[test]
