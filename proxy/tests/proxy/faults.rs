@@ -141,7 +141,8 @@ fn a_request_waits_no_longer_than_the_bound() {
         "MULTI\nSET a 2\nEXEC",
         "OK, QUEUED, -EXECABORT Transaction discarded because of: CLUSTERDOWN",
     );
-    selecting.expect_part("SELECT 5\nSET b 1", "does not answer, closed");
+    let replies = selecting.ask("SELECT 5\nSET b 1");
+    assert!(replies.starts_with("-CLUSTERDOWN ") && replies.ends_with(", closed"), "{replies}");
     server.process.signal(Signal::CONT);
     client.expect("SET a 5\nPING", "OK, PONG");
     client.expect_part("PROXY SLOWLOG", " incr a ");

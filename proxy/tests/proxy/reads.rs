@@ -115,6 +115,7 @@ fn a_key_that_has_left_its_shard_is_not_read_as_missing() {
     weight(&proxy, &replica, "InSync");
     until("the replica is asked", || {
         client.expect("GET a\nEXISTS a", "1, 1");
-        reads(&proxy, &replica) > 0.0
+        // The replica is missing while the map is that of a node which has not heard of it yet.
+        proxy.metric("node_reads_total", &[&format!(":{}\"", replica.port)]).is_some_and(|reads| reads > 0.0)
     });
 }
