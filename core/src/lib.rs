@@ -31,5 +31,6 @@ pub mod users;
 /// The version that nodes and operator of this release report.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The highest version of Redis whose commands and replies this release follows; `redis_version` in `INFO`.
-pub const REDIS_VERSION: &str = "7.2.4";
+/// The highest version of Redis whose commands this release has; `redis_version` in `INFO`. Client libraries decide by it
+/// whether they use expiring fields and client-side caching.
+pub const REDIS_VERSION: &str = "7.4.0";
