@@ -60,6 +60,8 @@ pub enum Kind {
     MemoryFrom(u64),
     /// A number of bytes, or a percentage of `maxmemory` such as `5%`.
     MemoryOrPercent,
+    /// A number above 0 and below 1, such as `0.01`. Its value is the text.
+    Fraction,
     /// One word of a list. Case does not matter.
     Enum(&'static [&'static str]),
     /// One or more words of a list. Case does not matter.

@@ -18,7 +18,8 @@ pub enum Value {
     Percent(u8),
     /// Of [`Kind::Enum`].
     Choice(&'static str),
-    /// Of [`Kind::Text`], [`Kind::Host`], [`Kind::FileName`], [`Kind::Secret`] and [`Kind::EventFlags`].
+    /// Of [`Kind::Text`], [`Kind::Host`], [`Kind::FileName`], [`Kind::Secret`], [`Kind::Fraction`] and
+    /// [`Kind::EventFlags`].
     Text(String),
     /// Of [`Kind::Words`] and [`Kind::SomeOf`].
     Words(Vec<String>),
@@ -171,7 +172,11 @@ fn single(kind: Kind, arg: &str) -> Result<Value, Problem> {
         Kind::Host if !arg.is_empty() && !is_host(arg) => {
             Err(Problem::bad_value("an IP address or a host name", arg))
         }
+        Kind::Fraction if !arg.parse().is_ok_and(|number: f64| number > 0.0 && number < 1.0) => {
+            Err(Problem::bad_value("a number above 0 and below 1", arg))
+        }
         Kind::Text
+        | Kind::Fraction
         | Kind::Host
         | Kind::FileName
         | Kind::Secret
@@ -185,13 +190,12 @@ fn single(kind: Kind, arg: &str) -> Result<Value, Problem> {
 }
 
 fn some_of(choices: &[&str], words: &[&str]) -> Result<Value, Problem> {
-    let named = |word: &&str| choices.iter().find(|choice| choice.eq_ignore_ascii_case(word));
-    let found: Option<Vec<_>> =
-        words.iter().map(|word| named(word).map(|&choice| choice.to_owned())).collect();
-    match found {
-        Some(found) if !found.is_empty() => Ok(Value::Words(found)),
-        _ => Err(Problem::bad_value(format!("some of {}", choices.join(", ")), &words.join(" "))),
+    let is_known = |word: &&str| choices.iter().any(|choice| choice.eq_ignore_ascii_case(word));
+    if words.is_empty() || !words.iter().all(is_known) {
+        return Err(Problem::bad_value(format!("some of {}", choices.join(", ")), &words.join(" ")));
     }
+    let named = choices.iter().filter(|choice| words.iter().any(|word| word.eq_ignore_ascii_case(choice)));
+    Ok(Value::Words(named.map(|&choice| choice.to_owned()).collect()))
 }
 
 fn one_of(choices: &[&str]) -> String {
@@ -346,7 +350,8 @@ mod tests {
             ("maxmemory-clients", &["5%"], "5%"),
             ("appendonly", &["YES"], "yes"),
             ("appendfsync", &["EverySec"], "everysec"),
-            ("shutdown-on-sigterm", &["NoSave", "now"], "nosave now"),
+            ("shutdown-on-sigterm", &["now", "NoSave"], "nosave now"),
+            ("bf.bloom-fp-rate", &["0.001"], "0.001"),
             ("save", &["900", "1"], "900 1"),
             ("save", &["900 1 300 10"], "900 1 300 10"),
             ("save", &[""], ""),
@@ -369,6 +374,7 @@ mod tests {
                 "error: must be some of default, save, nosave, now, force, safe, failover; got \"now please\"",
             ),
             ("port", &["70000"], "error: must be a whole number from 0 to 65535; got \"70000\""),
+            ("bf.bloom-fp-rate", &["1"], "error: must be a number above 0 and below 1; got \"1\""),
             ("timeout", &[], "error: takes one argument; got 0 arguments"),
             (
                 "save",
