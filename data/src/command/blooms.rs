@@ -19,9 +19,6 @@ data_commands! { Bloom;
     "bf.info" -2 [READONLY FAST] KeySpec::FIRST, "8.0.0", info, "Describes a Bloom filter.";
 }
 
-/// The most bytes of a filter.
-const MOST_BYTES: usize = 128 << 20;
-
 /// The most bytes of a filter of a master, which may have another limit.
 const MOST_OBEYED: usize = u32::MAX as usize;
 
@@ -32,7 +29,7 @@ impl From<BloomError> for CommandError {
 }
 
 fn most_bytes(ctx: &Ctx<'_>) -> usize {
-    if ctx.settings.obeys { MOST_OBEYED } else { MOST_BYTES }
+    if ctx.settings.obeys { MOST_OBEYED } else { ctx.keyspace.tuning().bloom_bytes.min(MOST_OBEYED) }
 }
 
 fn wrong_arity(args: Args<'_>) -> CommandError {
@@ -68,10 +65,12 @@ fn expansion(word: &[u8]) -> Result<u32, CommandError> {
     number(word).filter(|factor| *factor > 0).ok_or(CommandError::text("ERR bad expansion"))
 }
 
-/// The usual properties, with a random seed.
+/// The properties that the directives give a new filter.
 fn usual(ctx: &mut Ctx<'_>) -> Plan {
-    let mut plan = Plan::default();
-    ctx.random.fill(&mut plan.seed);
+    let mut plan = ctx.keyspace.tuning().bloom;
+    if ctx.keyspace.tuning().random_seeds {
+        ctx.random.fill(&mut plan.seed);
+    }
     plan
 }
 
@@ -246,6 +245,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if args.len() > 3 {
         return Err(wrong_arity(args));
     }
+    let most = most_bytes(ctx);
     let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (plan, grows) = (bloom.plan(), bloom.plan().expansion > 0);
     let mut facts = vec![
@@ -262,7 +262,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ];
     if grows {
         facts.push(("TIGHTENING", "Tightening ratio", Fact::Rate(plan.tightening)));
-        facts.push(("MAXSCALEDCAPACITY", "Max scaled capacity", Fact::Count(plan.reach(MOST_BYTES).0)));
+        facts.push(("MAXSCALEDCAPACITY", "Max scaled capacity", Fact::Count(plan.reach(most).0)));
     }
     let is_all = args.len() == 2;
     facts.retain(|(word, ..)| is_all || args.is(2, word));

@@ -20,7 +20,12 @@ impl Ctx<'_> {
     /// Records that none of these keys holds a value of type `kind`, so that the client can wait for one.
     pub(super) fn wait(&mut self, keys: &[&[u8]], kind: &'static str, timeout_ms: u64) {
         let keys = keys.iter().map(|key| (*key).into()).collect();
-        self.effects.wait(Wait { keys, kind, timeout_ms, args: None, past: Vec::new() });
+        self.effects.wait(Wait { keys, kind, timeout_ms, args: None, past: Vec::new(), retry_ms: None });
+    }
+
+    /// Replicates that the command has removed a key. `lazyfree-lazy-server-del` says how replicas free it.
+    pub(super) fn replicate_removal(&mut self, key: &[u8]) {
+        self.effects.replicate(&[if self.keyspace.lazily().server_del { b"UNLINK" } else { b"DEL" }, key]);
     }
 
     /// Refuses a string of `len` bytes if that is too long.
@@ -34,8 +39,10 @@ impl Ctx<'_> {
 
 /// The timeout at `index`, which clients give in seconds, in milliseconds. 0 means no timeout.
 pub(super) fn timeout_ms(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
-    let seconds =
-        args.float(index).map_err(|_| CommandError::text("ERR timeout is not a float or out of range"))?;
+    let hexadecimal =
+        || Some(u64::from_str_radix(args.text(index).ok()?.strip_prefix("0x")?, 16).ok()? as f64);
+    let seconds = args.float(index).ok().or_else(hexadecimal);
+    let seconds = seconds.ok_or(CommandError::text("ERR timeout is not a float or out of range"))?;
     let millis = (seconds * 1000.0).ceil();
     if millis >= i64::MAX as f64 {
         return Err(CommandError::text("ERR timeout is out of range"));

@@ -4,7 +4,7 @@ use super::data::invalid_expire;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::value::Hash;
-use crate::keyspace::{Expire, ExpiryMode, Usage, ValueRef};
+use crate::keyspace::{Expire, Usage, ValueRef};
 use crate::rdb::dump;
 
 data_commands! { Generic;
@@ -75,11 +75,11 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let expire_at = if time == 0 || options.absolute { Some(time) } else { time.checked_add(ctx.now) };
     let expire_at = expire_at.filter(|at| i64::try_from(*at).is_ok()).ok_or_else(|| invalid_expire(args))?;
     ctx.reply.ok();
-    if expire_at != 0 && expire_at <= ctx.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore {
+    if ctx.keyspace.is_past(expire_at, ctx.now) {
         if exists {
-            ctx.keyspace.delete(at, key, ctx.keyspace.lazily().expire);
+            ctx.keyspace.remove(at, key);
             ctx.effects.changed(1);
-            ctx.effects.replicate(&[b"DEL", key]);
+            ctx.replicate_removal(key);
         }
         return Ok(());
     }
@@ -101,17 +101,14 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let time = expire_at.to_string();
     let payload = common.as_deref().unwrap_or(payload);
-    let mut effect: Vec<&[u8]> = vec![b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
-    effect.extend(args.from(4).iter().filter(|word| !is_flag(word)));
+    let mut effect: Vec<&[u8]> = vec![b"RESTORE", key, time.as_bytes(), payload];
+    effect.extend((!options.replace).then_some(&b"REPLACE"[..]));
+    effect.extend(args.from(4));
+    effect.extend((!options.absolute).then_some(&b"ABSTTL"[..]));
     ctx.effects.replicate(&effect);
     let hash = ctx.keyspace.peek_as::<Hash>(at, key).ok().flatten().filter(|_| times_follow);
     for (time, field) in hash.into_iter().flat_map(Hash::expiring) {
         ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
     }
     Ok(())
-}
-
-/// Whether a word is an option that every replicated RESTORE has anyway.
-fn is_flag(word: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(b"REPLACE") || word.eq_ignore_ascii_case(b"ABSTTL")
 }

@@ -18,6 +18,8 @@ pub struct Wait {
     pub args: Option<Vec<Box<[u8]>>>,
     /// For streams: the entries of each key that the client already has. The client waits until there are newer ones.
     pub past: Vec<Past>,
+    /// The command also runs again after this many milliseconds, because time alone may bring it a result.
+    pub retry_ms: Option<u64>,
 }
 
 impl Wait {

@@ -3,7 +3,6 @@
 use super::data::invalid_expire;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::ExpiryMode;
 
 data_commands! { Generic;
     "expire" -3 [WRITE FAST] KeySpec::FIRST, "1.0.0", expire, "Sets the expiration time of a key in seconds.";
@@ -81,7 +80,7 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
     }
     // All times before 1970 count as the first millisecond, because 0 means never.
     let time = u64::try_from(time).unwrap_or(0).max(1);
-    if time <= ctx.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore {
+    if ctx.keyspace.is_past(time, ctx.now) {
         ctx.keyspace.expire_now(at, key);
     } else {
         ctx.effects.changed(1);

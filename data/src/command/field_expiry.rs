@@ -6,7 +6,7 @@ use super::data::invalid_expire;
 use super::expire::Conditions;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::ExpiryMode;
+use crate::keyspace::Lapse;
 use crate::keyspace::value::Hash;
 
 data_commands! { Hash;
@@ -81,14 +81,9 @@ pub(super) fn counted_fields<'a>(
     if words == Some(fields.len()) && count > 0 { Ok(fields) } else { Err(wrong_count()) }
 }
 
-/// Whether fields that get this time are removed at once. Those of a master's command wait for its removal.
-fn is_past(ctx: &Ctx<'_>, time: u64) -> bool {
-    time != 0 && time <= ctx.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore
-}
-
 /// Gives existing fields a time (0: never), or removes them if that time is past.
 fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> CommandResult {
-    if is_past(ctx, time) {
+    if ctx.keyspace.is_past(time, ctx.now) {
         ctx.keyspace.lapse(ctx.at(), key, fields.iter().copied().map(Box::from).collect());
     } else if !fields.is_empty() {
         ctx.keyspace.modify(ctx.at(), key, |hash: &mut Hash| {
@@ -111,7 +106,7 @@ fn retime_if(
     time: u64,
     judge: impl Fn(u64) -> i64,
 ) -> CommandResult {
-    let removes = is_past(ctx, time);
+    let removes = ctx.keyspace.is_past(time, ctx.now);
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     // A field that is named again has its new time by then.
     let (mut chosen, mut seen) = (Vec::new(), HashSet::new());
@@ -270,7 +265,8 @@ fn hgetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, at, false)?;
     let fields = counted_fields(args, at, 1)?;
     let time = options.time(args, ctx.now, Timing::Keep);
-    let removes = time.as_ref().is_ok_and(|time| time.is_some_and(|time| is_past(ctx, time)));
+    let removes =
+        time.as_ref().is_ok_and(|time| time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)));
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     let time = time?;
     let (mut chosen, mut seen) = (Vec::new(), HashSet::new());
@@ -305,11 +301,17 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if !sets {
         return Ok(());
     }
-    if time.is_some_and(|time| is_past(ctx, time)) {
-        ctx.keyspace.lapse(ctx.at(), key, fields.map(Box::from).collect());
+    if time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)) {
+        ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| {
+            fields.clone().for_each(|field| _ = hash.set(field, b""))
+        })?;
+        ctx.keyspace.lapse_as(Lapse::SetInPast, ctx.at(), key, fields.map(Box::from).collect());
         return Ok(());
     }
-    ctx.keyspace.lapse_if_due(ctx.at(), key, fields.clone());
+    match time {
+        Some(_) => _ = ctx.keyspace.overwrite_due(ctx.at(), key, fields.clone()),
+        None => ctx.keyspace.lapse_if_due(ctx.at(), key, fields.clone()),
+    }
     ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| {
         for (field, value) in fields.zip(words.iter().skip(1).step_by(2)) {
             let time = time.unwrap_or_else(|| hash.get_expiring(field).map_or(0, |(_, time)| time));

@@ -210,8 +210,9 @@ impl<'a> Query<'a> {
     }
 
     fn read_member(&mut self, set: Option<&ZSet>, member: &[u8]) -> CommandResult {
-        let unknown = CommandError::text("ERR could not decode requested zset member");
-        let place = set.map(|set| place_of(set, member).ok_or(unknown)).transpose()?;
+        let unknown =
+            || CommandError::text(format!("ERR member {} does not exist", String::from_utf8_lossy(member)));
+        let place = set.map(|set| place_of(set, member).ok_or_else(unknown)).transpose()?;
         self.centre = Some(Centre::Member(place));
         Ok(())
     }
@@ -287,8 +288,8 @@ impl<'a> Query<'a> {
     ) -> Result<usize, CommandError> {
         let (centre, shape) = (self.centre, self.shape);
         if args.is(index, "BYPOLYGON") && left > 1 && centre.is_none() && shape.is_none() {
-            let count =
-                args.integer(index + 1).map_err(|_| CommandError::text("ERR invalid number of vertices"))?;
+            let count = args.integer(index + 1).ok().and_then(|count| i32::try_from(count).ok());
+            let count = count.ok_or(CommandError::text("ERR invalid number of vertices"))?;
             let count = usize::try_from(count).ok().filter(|count| (3..=(left - 1) / 2).contains(count));
             let count =
                 count.ok_or(CommandError::text("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices"))?;
@@ -324,7 +325,7 @@ impl<'a> Query<'a> {
         } else if searches && self.centre.is_none() && self.polygon.is_none() {
             format!("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
         } else if searches && self.shape.is_none() && self.polygon.is_none() {
-            format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
+            format!("ERR exactly one of BYRADIUS, BYBOX and BYPOLYGON can be specified for {name}")
         } else if self.any && self.count.is_none() {
             "ERR the ANY argument requires COUNT argument".into()
         } else {

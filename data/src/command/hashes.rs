@@ -1,5 +1,7 @@
 //! Hashes.
 
+use std::collections::HashSet;
+
 use super::decimal::{NoSum, sum};
 use super::field_expiry::counted_fields;
 use super::sample;
@@ -36,13 +38,13 @@ fn set_fields(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<usize, CommandError> 
     }
     let pairs = args.from(2).chunks_exact(2);
     let changes = pairs.len();
-    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.from(2).iter().copied().step_by(2));
+    let expired = ctx.keyspace.overwrite_due(ctx.at(), args.at(1), args.from(2).iter().copied().step_by(2));
     let added = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
         let pairs = pairs.filter_map(|pair| Some((pair.first()?, pair.get(1)?)));
         pairs.filter(|(field, value)| hash.set(field, value)).count()
     })?;
     ctx.effects.changed(changes);
-    Ok(added)
+    Ok(added + expired)
 }
 
 fn hset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
@@ -58,10 +60,14 @@ fn hmset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hsetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.get(2).into_iter());
+    let expired = ctx.keyspace.overwrite_due(ctx.at(), args.at(1), args.get(2).into_iter()) > 0;
     let set = ctx.keyspace.upsert(ctx.at(), args.at(1), |hash: &mut Hash| {
-        hash.get(args.at(2)).is_none() && hash.set(args.at(2), args.at(3))
+        let is_free = expired || hash.get(args.at(2)).is_none();
+        is_free.then(|| hash.set(args.at(2), args.at(3))).is_some()
     })?;
+    if expired {
+        ctx.effects.replicate(&[b"HSET", args.at(1), args.at(2), args.at(3)]);
+    }
     ctx.effects.changed(usize::from(set));
     ctx.reply.one_or_zero(set);
     Ok(())
@@ -126,9 +132,13 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let fields = counted_fields(args, 2, 1)?;
     ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), fields.iter().copied());
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
-    let found: Vec<Option<Box<[u8]>>> = fields.iter().map(|field| Some(hash?.get(field)?.into())).collect();
-    ctx.reply.array(found.len());
-    found.iter().for_each(|value| ctx.reply.bulk_or_nil(value.as_deref()));
+    // A field that is named again is gone by then.
+    let mut seen = HashSet::new();
+    ctx.reply.array(fields.len());
+    for field in fields {
+        ctx.reply
+            .bulk_or_nil(hash.and_then(|hash| hash.get(field)).filter(|_| seen.insert(field)).as_deref());
+    }
     let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
         fields.iter().filter(|field| hash.remove(field)).count()
     })?;
@@ -177,7 +187,9 @@ fn hincrby(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let after = before.checked_add(by).ok_or_else(overflow)?;
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(after).as_bytes();
-    ctx.keyspace.lapse_if_due(ctx.at(), key, std::iter::once(field));
+    if ctx.keyspace.overwrite_due(ctx.at(), key, std::iter::once(field)) > 0 {
+        ctx.effects.replicate(&[b"HSET", key, field, digits]);
+    }
     ctx.keyspace.upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, digits, expire_at))?;
     ctx.effects.changed(1);
     ctx.reply.integer(after);
@@ -196,7 +208,7 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         NoSum::Second => CommandError::NotFloat,
         NoSum::NotFinite => CommandError::text("ERR increment would produce NaN or Infinity"),
     })?;
-    ctx.keyspace.lapse_if_due(ctx.at(), key, std::iter::once(field));
+    ctx.keyspace.overwrite_due(ctx.at(), key, std::iter::once(field));
     ctx.keyspace
         .upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, after.as_bytes(), expire_at))?;
     ctx.effects.changed(1);

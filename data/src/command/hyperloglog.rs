@@ -27,8 +27,6 @@ const MAGIC: &[u8] = b"HYLL";
 const STALE_AT: usize = 15;
 const STALE: u8 = 0x80;
 const DENSE_LEN: usize = HEADER + REGISTERS * 6 / 8;
-/// Longer sparse strings become dense. This is the default of `hll-sparse-max-bytes`, including the header.
-const SPARSE_MAX: usize = 3000;
 /// The highest value that a register can have in the sparse form.
 const SPARSE_VALUE_MAX: u8 = 32;
 
@@ -61,11 +59,40 @@ impl<'a> Sketch<'a> {
                     // Two bytes can stand for all registers. So damaged data must not be able to claim more memory.
                     registers.resize((registers.len() + len).min(REGISTERS + 1), value);
                 }
-                let corrupt = CommandError::text("INVALIDOBJ Corrupted HLL object detected");
-                if registers.len() == REGISTERS { Ok(registers) } else { Err(corrupt) }
+                if registers.len() == REGISTERS { Ok(registers) } else { Err(corrupt()) }
             }
         }
     }
+}
+
+fn corrupt() -> CommandError {
+    CommandError::text("INVALIDOBJ Corrupted HLL object detected")
+}
+
+/// The runs of a sparse form, which must cover all registers.
+fn runs_of(body: &[u8]) -> Result<Vec<Run>, CommandError> {
+    let runs: Vec<Run> = Runs(body).take(REGISTERS + 1).collect();
+    if runs.iter().map(|(_, len)| len).sum::<usize>() == REGISTERS { Ok(runs) } else { Err(corrupt()) }
+}
+
+/// The runs after registers were raised to these ranks, and how many were lower. `places` must be in order, with one
+/// rank for each register.
+fn raised(runs: &[Run], places: &[(usize, u8)]) -> (Vec<Run>, usize) {
+    let (mut after, mut changed) = (Vec::with_capacity(runs.len() + 2 * places.len()), 0);
+    let (mut places, mut from) = (places.iter().copied().peekable(), 0);
+    for &(value, len) in runs {
+        let end = from + len;
+        while let Some((index, rank)) = places.next_if(|(index, _)| *index < end) {
+            if rank > value {
+                after.extend([(value, index - from), (rank, 1)]);
+                (from, changed) = (index + 1, changed + 1);
+            }
+        }
+        after.push((value, end - from));
+        from = end;
+    }
+    after.retain(|(_, len)| *len > 0);
+    (after, changed)
 }
 
 fn dense_register(body: &[u8], index: usize) -> u8 {
@@ -84,11 +111,14 @@ fn set_dense_register(text: &mut Str, index: usize, value: u8) {
     text.overwrite(byte, pair.to_le_bytes().get(..len).unwrap_or_default());
 }
 
-/// The runs of the sparse form: the value of the registers, and their number.
+/// Neighbouring registers that are equal: their value, and their number.
+type Run = (u8, usize);
+
+/// The runs of the sparse form.
 struct Runs<'a>(&'a [u8]);
 
 impl Iterator for Runs<'_> {
-    type Item = (u8, usize);
+    type Item = Run;
 
     fn next(&mut self) -> Option<Self::Item> {
         let (run, rest) = match *self.0 {
@@ -113,21 +143,29 @@ fn header(dense: bool) -> Vec<u8> {
     bytes
 }
 
-/// The registers in the sparse form, if that is short enough.
-fn sparse(registers: &[u8]) -> Option<Vec<u8>> {
+/// The registers in the sparse form, if that takes at most `most` bytes.
+fn sparse(registers: &[u8], most: usize) -> Option<Vec<u8>> {
+    let runs = registers.chunk_by(|a, b| a == b).filter_map(|run| Some((*run.first()?, run.len())));
+    sparse_of(&runs.collect::<Vec<_>>(), most)
+}
+
+/// Like [`sparse`], for registers in runs, none of which is empty.
+fn sparse_of(runs: &[Run], most: usize) -> Option<Vec<u8>> {
     let mut bytes = header(false);
-    for run in registers.chunk_by(|a, b| a == b) {
-        let value = *run.first()?;
-        if value > SPARSE_VALUE_MAX || bytes.len() > SPARSE_MAX {
+    for equal in runs.chunk_by(|a, b| a.0 == b.0) {
+        let (value, len) = (equal.first()?.0, equal.iter().map(|(_, len)| len).sum::<usize>());
+        if value > SPARSE_VALUE_MAX || bytes.len() > most {
             return None;
         }
-        match u16::try_from(run.len() - 1).ok()? {
+        match u16::try_from(len - 1).ok()? {
             more @ 64.. if value == 0 => bytes.extend((more | 0x4000).to_be_bytes()),
             more if value == 0 => bytes.push(more as u8),
-            _ => bytes.extend(run.chunks(4).map(|part| 0x80 | (value - 1) << 2 | (part.len() - 1) as u8)),
+            _ => bytes.extend(
+                (0..len).step_by(4).map(|done| 0x80 | (value - 1) << 2 | ((len - done).min(4) - 1) as u8),
+            ),
         }
     }
-    Some(bytes).filter(|bytes| bytes.len() <= SPARSE_MAX)
+    Some(bytes).filter(|bytes| bytes.len() <= most)
 }
 
 fn dense(registers: &[u8]) -> Vec<u8> {
@@ -163,11 +201,18 @@ fn place(element: &[u8]) -> (usize, u8) {
     (hash as usize % REGISTERS, rank as u8)
 }
 
-/// The number of elements, by Otmar Ertl's estimator (arXiv:1702.01284, algorithm 6).
+/// The number of elements that registers stand for.
 fn estimate(registers: &[u8]) -> u64 {
+    estimate_of(registers.iter().map(|register| (*register, 1)))
+}
+
+/// The number of elements, by Otmar Ertl's estimator (arXiv:1702.01284, algorithm 6).
+fn estimate_of(runs: impl Iterator<Item = Run>) -> u64 {
     let mut counts = [0_u32; 64];
-    for register in registers {
-        counts.get_mut(usize::from(*register)).into_iter().for_each(|count| *count += 1);
+    for (value, len) in runs {
+        if let Some(count) = counts.get_mut(usize::from(value)) {
+            *count += len as u32;
+        }
     }
     let share = |rank: usize| f64::from(counts.get(rank).copied().unwrap_or(0)) / REGISTERS as f64;
     let highest = RANK_BITS as usize + 1;
@@ -227,16 +272,19 @@ fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             higher.len()
         }
         known => {
-            let mut registers = known.map_or_else(|| Ok(vec![0; REGISTERS]), Sketch::registers)?;
-            let mut changed = usize::from(known.is_none());
-            for (index, rank) in places {
-                if let Some(register) = registers.get_mut(index).filter(|register| **register < rank) {
-                    *register = rank;
-                    changed += 1;
-                }
-            }
+            let runs = match known {
+                Some(Sketch::Sparse(body)) => runs_of(body)?,
+                _ => vec![(0, REGISTERS)],
+            };
+            let mut places: Vec<_> = places.collect();
+            places.sort_unstable_by_key(|(index, rank)| (*index, std::cmp::Reverse(*rank)));
+            places.dedup_by_key(|(index, _)| *index);
+            let (runs, changed) = raised(&runs, &places);
+            let changed = changed + usize::from(known.is_none());
             if changed > 0 {
-                let bytes = sparse(&registers).unwrap_or_else(|| dense(&registers));
+                let registers = || runs.iter().flat_map(|(value, len)| std::iter::repeat_n(*value, *len));
+                let compact = sparse_of(&runs, ctx.keyspace.tuning().sparse_bytes);
+                let bytes = compact.unwrap_or_else(|| dense(&registers().collect::<Registers>()));
                 ctx.keyspace.set_str(at, key, &bytes, Expire::Keep);
             }
             changed
@@ -276,8 +324,15 @@ fn merged(ctx: &mut Ctx<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), Comman
 }
 
 fn pfcount(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let (registers, _) = merged(ctx, args.from(1))?;
-    ctx.reply.integer(i64::try_from(estimate(&registers)).unwrap_or(i64::MAX));
+    let count = match args.len() {
+        2 => match ctx.keyspace.read_str(ctx.at(), args.at(1))?.map(Sketch::of).transpose()? {
+            None => 0,
+            Some(Sketch::Sparse(body)) => estimate_of(runs_of(body)?.into_iter()),
+            Some(sketch) => estimate(&sketch.registers()?),
+        },
+        _ => estimate(&merged(ctx, args.from(1))?.0),
+    };
+    ctx.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
 }
 
@@ -329,7 +384,7 @@ fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
         if count != 10_u64.pow(count.ilog10()) {
             continue;
         }
-        for bytes in sparse(&registers).into_iter().chain([dense(&registers)]) {
+        for bytes in sparse(&registers, DENSE_LEN).into_iter().chain([dense(&registers)]) {
             if Sketch::of(&bytes)?.registers()? != registers {
                 return Err(CommandError::text(format!(
                     "TESTFAILED the registers of {count} elements are not kept"
@@ -348,7 +403,7 @@ fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
 
 fn pfmerge(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (registers, any_dense) = merged(ctx, args.from(1))?;
-    let compact = if any_dense { None } else { sparse(&registers) };
+    let compact = if any_dense { None } else { sparse(&registers, ctx.keyspace.tuning().sparse_bytes) };
     let bytes = compact.unwrap_or_else(|| dense(&registers));
     let at = ctx.at();
     ctx.keyspace.set_str(at, args.at(1), &bytes, Expire::Keep);
@@ -378,10 +433,31 @@ mod tests {
             let bytes = dense(&registers);
             assert_eq!(bytes.len(), DENSE_LEN);
             assert_eq!(Sketch::of(&bytes).unwrap().registers().unwrap(), registers);
-            match sparse(&registers) {
+            match sparse(&registers, 3000) {
                 Some(bytes) => assert_eq!(Sketch::of(&bytes).unwrap().registers().unwrap(), registers),
                 None => assert!(count > 500, "{count}"),
             }
+        }
+    }
+
+    #[test]
+    fn runs_that_are_raised_are_the_registers_that_are() {
+        let (mut random, mut registers, mut runs) =
+            (fastrand::Rng::with_seed(1), vec![0; REGISTERS], vec![(0, REGISTERS)]);
+        for _ in 0..20 {
+            // Few registers at both ends, so that runs are split and joined.
+            let chosen = (0..12).chain(REGISTERS - 12..REGISTERS).map(|index| (index, random.u8(..12)));
+            let places: Vec<_> = chosen.filter(|(_, rank)| (1..4).contains(rank)).collect();
+            let lower = places.iter().filter(|(index, rank)| registers[*index] < *rank).count();
+            places.iter().for_each(|(index, rank)| registers[*index] = registers[*index].max(*rank));
+            let (after, changed) = raised(&runs, &places);
+            let bytes = sparse_of(&after, 3000).unwrap();
+            assert_eq!(
+                (Sketch::of(&bytes).unwrap().registers().unwrap(), changed),
+                (registers.clone(), lower)
+            );
+            assert_eq!(Some(&bytes), sparse(&registers, 3000).as_ref());
+            runs = runs_of(&bytes[HEADER..]).unwrap();
         }
     }
 
@@ -395,7 +471,7 @@ mod tests {
 
     #[test]
     fn what_is_damaged_is_no_sketch() {
-        let mut bytes = sparse(&after(100)).unwrap();
+        let mut bytes = sparse(&after(100), 3000).unwrap();
         bytes.pop();
         assert!(Sketch::of(&bytes).unwrap().registers().is_err());
         let many = [&bytes[..HEADER], &[0x7f, 0xff].repeat(1_000_000)].concat();

@@ -250,6 +250,11 @@ fn linsert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn lrem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    if args.integer(2)? == i64::MIN {
+        let text =
+            "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
+        return Err(CommandError::text(text));
+    }
     let count = args.integer(2)?;
     let from = if count < 0 { End::Right } else { End::Left };
     let limit = usize::try_from(count.unsigned_abs()).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);

@@ -6,6 +6,7 @@ mod args;
 mod bitfields;
 mod bitmaps;
 mod blooms;
+mod comparison;
 mod counters;
 mod data;
 mod decimal;
@@ -47,6 +48,7 @@ pub type CommandResult = Result<(), CommandError>;
 /// The commands on data, by groups.
 pub const COMMANDS: &[&[CommandSpec<DataHandler>]] = &[
     strings::COMMANDS,
+    comparison::COMMANDS,
     counters::COMMANDS,
     bitmaps::COMMANDS,
     bitfields::COMMANDS,

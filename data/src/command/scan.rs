@@ -3,6 +3,7 @@
 use super::glob::glob_match;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
+use crate::keyspace::{At, ExpiryMode};
 
 data_commands! { Generic;
     "scan" -2 [READONLY] KeySpec::None, "2.8.0", scan, "Iterates over the key names in the database.";
@@ -10,6 +11,12 @@ data_commands! { Generic;
     "randomkey" 1 [READONLY] KeySpec::None, "1.0.0", randomkey, "Returns a random key name from the database.";
     "dbsize" 1 [READONLY FAST] KeySpec::None, "1.0.0", dbsize, "Returns the number of keys in the database.";
 }
+
+/// The words for a reply without values or scores, and the commands that have them.
+const BARE: [(&str, &str); 2] = [("NOVALUES", "HSCAN"), ("NOSCORES", "ZSCAN")];
+
+/// The names of all types, as TYPE gives them.
+const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
 
 /// The option that only one of the commands has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,12 +43,8 @@ pub(super) struct ScanOptions<'a> {
 impl<'a> ScanOptions<'a> {
     /// Reads the cursor at `index`.
     pub(super) fn cursor(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
-        let cursor = match args.text(index) {
-            Ok("") => Some(0),
-            // As in Redis, a negative cursor is read as a large number.
-            Ok(text) => text.parse().ok().or_else(|| Some(text.parse::<i64>().ok()?.cast_unsigned())),
-            Err(_) => None,
-        };
+        let cursor =
+            args.text(index).ok().and_then(|text| if text == "-0" { Some(0) } else { text.parse().ok() });
         cursor.ok_or(CommandError::text("ERR invalid cursor"))
     }
 
@@ -51,7 +54,12 @@ impl<'a> ScanOptions<'a> {
         let mut options = Self { cursor, count: 10, bare: false, pattern: None, type_name: None };
         let mut index = index + 1;
         while index < args.len() {
-            if matches!(own, Own::Bare(word) if args.is(index, word)) {
+            if let Some((word, command)) = BARE.into_iter().find(|(word, _)| args.is(index, word)) {
+                if own != Own::Bare(word) {
+                    return Err(CommandError::text(format!(
+                        "ERR {word} option can only be used in {command}"
+                    )));
+                }
                 options.bare = true;
                 index += 1;
                 continue;
@@ -63,6 +71,10 @@ impl<'a> ScanOptions<'a> {
             } else if args.is(index, "MATCH") {
                 options.pattern = (value != b"*").then_some(value);
             } else if args.is(index, "TYPE") && own == Own::Type {
+                if !TYPES.iter().any(|name| args.is(index + 1, name)) {
+                    let name = String::from_utf8_lossy(value);
+                    return Err(CommandError::text(format!("ERR unknown type name '{name}'")));
+                }
                 options.type_name = Some(value);
             } else {
                 return Err(CommandError::Syntax);
@@ -90,17 +102,27 @@ impl Ctx<'_> {
     }
 }
 
+/// The time by which keys count as expired for this command.
+fn expiry_clock(ctx: &Ctx<'_>) -> u64 {
+    if ctx.keyspace.expiry_mode() == ExpiryMode::Ignore { 0 } else { ctx.now }
+}
+
+/// A master removes the expired keys that the scan would have shown.
 fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = ScanOptions::parse(args, 1, Own::Type)?;
     let mut keys: Vec<Box<[u8]>> = Vec::new();
-    let next = ctx.keyspace.scan(ctx.at(), options.cursor, options.count, |entry| {
+    let mut expired: Vec<Box<[u8]>> = Vec::new();
+    let (at, now) = (ctx.at(), expiry_clock(ctx));
+    let next = ctx.keyspace.scan(At { now: 0, ..at }, options.cursor, options.count, |entry| {
         let of_type = options
             .type_name
             .is_none_or(|name| name.eq_ignore_ascii_case(entry.value.type_name().as_bytes()));
         if of_type && options.shows(entry.key) {
-            keys.push(entry.key.into());
+            let list = if entry.is_expired(now) { &mut expired } else { &mut keys };
+            list.push(entry.key.into());
         }
     });
+    expired.iter().for_each(|key| ctx.keyspace.expire_if_due(at, key));
     ctx.reply_scan(next, &keys);
     Ok(())
 }
@@ -114,9 +136,18 @@ fn keys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// A master removes the expired keys that it draws. A node that must keep them names one of them if it draws nothing
+/// else, as Redis and Valkey do: its database is not empty.
 fn randomkey(ctx: &mut Ctx<'_>, _args: Args<'_>) -> CommandResult {
-    let at = ctx.at();
-    ctx.reply.bulk_or_nil(ctx.keyspace.random_key(at, ctx.random));
+    const ATTEMPTS: usize = 100;
+    let (at, mut drawn) = (ctx.at(), None::<Box<[u8]>>);
+    for _ in 0..ATTEMPTS {
+        drawn = ctx.keyspace.random_key(At { now: 0, ..at }, ctx.random).map(Box::from);
+        let Some(key) = drawn.as_ref().filter(|key| ctx.keyspace.peek(at, key).is_none()) else { break };
+        ctx.keyspace.expire_if_due(at, key);
+        drawn = drawn.filter(|_| ctx.keyspace.expiry_mode() != ExpiryMode::Delete);
+    }
+    ctx.reply.bulk_or_nil(drawn.as_deref());
     Ok(())
 }
 

@@ -92,7 +92,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
     }
     ctx.effects.changed(members.len());
     if ctx.keyspace.peek(at, key).is_none() {
-        ctx.effects.replicate(&[b"DEL", key]);
+        ctx.replicate_removal(key);
     } else {
         for some in members.chunks(MOST_ARGS) {
             let mut argv: Vec<&[u8]> = vec![b"SREM", key];

@@ -1,9 +1,10 @@
 //! Commands on strings: reading, setting, and changing parts.
 
-use super::data::{clamp_range, counted, invalid_expire};
+use super::comparison::Comparison;
+use super::data::{clamp_range, invalid_expire};
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::{Expire, ExpiryMode};
+use crate::keyspace::Expire;
 
 const PAIRS: KeySpec = KeySpec::Range { first: 1, last: -1, step: 2 };
 
@@ -87,37 +88,34 @@ fn is_moment_option(args: Args<'_>, index: usize) -> bool {
 }
 
 #[derive(Debug)]
-struct SetOptions {
+struct SetOptions<'a> {
     nx: bool,
     xx: bool,
-    /// IFEQ and IFNE: the index of the value that the key must have, or must not have.
-    equal: Option<usize>,
+    comparison: Option<Comparison<'a>>,
     get: bool,
     ttl: Ttl,
 }
 
-impl SetOptions {
+impl<'a> SetOptions<'a> {
     /// Reads the options from `index` on.
-    fn parse(args: Args<'_>, mut index: usize) -> Result<Self, CommandError> {
-        let mut options = Self { nx: false, xx: false, equal: None, get: false, ttl: Ttl::Unchanged };
+    fn parse(args: Args<'a>, mut index: usize) -> Result<Self, CommandError> {
+        let mut options = Self { nx: false, xx: false, comparison: None, get: false, ttl: Ttl::Unchanged };
         while index < args.len() {
-            if args.is(index, "NX") && !options.xx && options.equal.is_none() {
+            if args.is(index, "NX") && !options.xx && options.comparison.is_none() {
                 options.nx = true;
-            } else if args.is(index, "XX") && !options.nx && options.equal.is_none() {
+            } else if args.is(index, "XX") && !options.nx && options.comparison.is_none() {
                 options.xx = true;
-            } else if (args.is(index, "IFEQ") || args.is(index, "IFNE"))
-                && !options.nx
-                && !options.xx
-                && index + 1 < args.len()
-            {
-                index += 1;
-                options.equal = Some(index);
             } else if args.is(index, "GET") {
                 options.get = true;
             } else if args.is(index, "KEEPTTL") && matches!(options.ttl, Ttl::Unchanged | Ttl::Keep) {
                 options.ttl = Ttl::Keep;
             } else if let Some(ttl) = until(args, index, options.ttl) {
                 options.ttl = ttl;
+                index += 1;
+            } else if let Some(comparison) = Comparison::at(args, index)
+                && !(options.nx || options.xx || options.comparison.is_some())
+            {
+                options.comparison = Some(comparison);
                 index += 1;
             } else {
                 return Err(CommandError::Syntax);
@@ -152,17 +150,15 @@ fn set(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = SetOptions::parse(args, 3)?;
     let expire = options.expire(ctx, args)?;
     ctx.check_length(value.len())?;
+    let at = ctx.at();
+    let differs = match options.comparison {
+        Some(comparison) => !comparison.holds(ctx.keyspace.read_str(at, key)?)?,
+        None => false,
+    };
     if options.get {
         reply_string(ctx, key)?;
     }
-    let at = ctx.at();
     let found = (options.nx || options.xx) && ctx.keyspace.find(at, key).is_some();
-    let differs = match options.equal {
-        Some(index) => {
-            (ctx.keyspace.read_str(at, key)? == Some(args.at(index))) == args.is(index - 1, "IFNE")
-        }
-        None => false,
-    };
     if (options.nx && found) || (options.xx && !found) || differs {
         if !options.get {
             ctx.reply.nil();
@@ -172,7 +168,10 @@ fn set(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if !options.get {
         ctx.reply.ok();
     }
-    store(ctx, key, value, expire, args.len() > 3);
+    match expire {
+        Expire::At(time) if ctx.keyspace.is_past(time, at.now) => ctx.keyspace.expire_now(at, key),
+        _ => store(ctx, key, value, expire, args.len() > 3 && !(args.len() == 5 && args.is(3, "PXAT"))),
+    }
     Ok(())
 }
 
@@ -251,7 +250,7 @@ fn delifeq(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// `DELEX key [IFEQ value | IFNE value]`
+/// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 fn delex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if ![2, 4].contains(&args.len()) {
         return Err(CommandError::Arity("delex".to_owned()));
@@ -262,9 +261,10 @@ fn delex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         Some(None) => {
             return Err(CommandError::text("ERR Key should be of string type if conditions are specified"));
         }
-        Some(Some(value)) if args.is(2, "IFEQ") => value == args.at(3),
-        Some(Some(value)) if args.is(2, "IFNE") => value != args.at(3),
-        Some(Some(_)) => return Err(CommandError::text("ERR Invalid condition. Use IFEQ or IFNE")),
+        Some(value) => {
+            let unknown = CommandError::text("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+            Comparison::at(args, 2).ok_or(unknown)?.holds(value)?
+        }
     };
     if deletes {
         delete(ctx, args.at(1));
@@ -294,17 +294,15 @@ fn getex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let key = args.at(1);
     let ttl = getex_option(args)?;
     let at = ctx.at();
-    let exists = match ctx.keyspace.peek(at, key) {
-        Some(entry) if entry.value.string().is_none() => return Err(CommandError::WrongType),
-        found => found.is_some(),
-    };
     let time = match ttl {
-        Ttl::Until(option) if exists => Some(moment_of_option(ctx, args, option)?),
+        Ttl::Until(option) => Some(moment_of_option(ctx, args, option)?),
         _ => None,
     };
-    reply_string(ctx, key)?;
+    if !reply_string(ctx, key)? {
+        return Ok(());
+    }
     match (ttl, time) {
-        (_, Some(time)) if time <= at.now && ctx.keyspace.expiry_mode() != ExpiryMode::Ignore => {
+        (_, Some(time)) if ctx.keyspace.is_past(time, at.now) => {
             ctx.keyspace.expire_now(at, key);
         }
         (_, Some(time)) => {
@@ -361,10 +359,12 @@ fn msetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn msetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let count = counted(args, 1, "invalid numkeys value or out of range")?;
+    let count = args.integer(1).ok().filter(|count| (1..=i64::from(i32::MAX)).contains(count));
+    let count = count.and_then(|count| usize::try_from(count).ok());
+    let count = count.ok_or(CommandError::text("ERR invalid numkeys value or out of range"))?;
     let words = args.from(2).get(..count.saturating_mul(2)).ok_or(CommandError::Syntax)?;
     let options = SetOptions::parse(args, 2 + words.len())?;
-    if options.get || options.equal.is_some() {
+    if options.get || options.comparison.is_some() {
         return Err(CommandError::Syntax);
     }
     let expire = options.expire(ctx, args)?;

@@ -1,12 +1,23 @@
 //! Fields of hashes that have expired.
 //!
-//! Reads hide such fields. They are removed by the search, and before a command writes them. A master replicates each
-//! removal, so that the command has the same effect at a replica, whatever its clock says.
+//! Reads hide such fields. They are removed by the search, or when a command writes them. A master replicates each
+//! removal, or a command that overwrites the field. So the effect is the same at a replica, whatever its clock says.
 
 use kv_core::slot::key_slot;
 
 use super::value::{Hash, Unexpired};
 use super::{At, Change, ExpiryMode, ExpirySearch, Keyspace, WrongType};
+
+/// How expired fields came to their end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lapse {
+    /// They were removed.
+    Removed,
+    /// They were removed by the command that has set them, because their time was in the past.
+    SetInPast,
+    /// They got new values. The command that does this is replicated, and no removal.
+    Overwritten,
+}
 
 /// Fields of one hash that were removed because they had expired.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,10 +30,12 @@ pub struct Lapsed {
     pub fields: Vec<Box<[u8]>>,
     /// No field was left, so the key was removed, too.
     pub was_last: bool,
+    /// How the fields came to their end.
+    pub how: Lapse,
 }
 
 impl Lapsed {
-    /// The command that has the same effect.
+    /// The command that removes the fields.
     #[must_use]
     pub fn command(&self) -> Vec<&[u8]> {
         [&b"HDEL"[..], &self.key].into_iter().chain(self.fields.iter().map(AsRef::as_ref)).collect()
@@ -56,20 +69,55 @@ impl Keyspace {
     /// Removes those of these fields that have expired. A command calls this before it writes them.
     #[inline]
     pub fn lapse_if_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) {
-        if self.expiring_hashes(at.db) == 0 || self.expiry == ExpiryMode::Ignore {
-            return;
+        if self.expiring_hashes(at.db) > 0 {
+            self.lapse(at, key, self.due(at, key, fields));
         }
-        let Ok(Some(hash)) = self.peek_as::<Hash>(at, key) else { return };
-        if Unexpired::new(hash, at.now).hides_any() {
-            let is_due =
-                |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
-            let due = fields.filter(is_due).map(Box::from).collect();
-            self.lapse(at, key, due);
+    }
+
+    /// Records that a command is about to overwrite these fields, and returns how many of them have expired. The
+    /// command must be replicated in a form that does not depend on their old values or times.
+    #[inline]
+    pub fn overwrite_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) -> usize {
+        if self.expiring_hashes(at.db) == 0 {
+            return 0;
+        }
+        let mut fields = self.due(at, key, fields);
+        fields.sort_unstable();
+        fields.dedup();
+        let count = fields.len();
+        if count > 0 {
+            self.lapsed.push(Lapsed {
+                db: at.db,
+                key: key.into(),
+                fields,
+                was_last: false,
+                how: Lapse::Overwritten,
+            });
+        }
+        count
+    }
+
+    /// Those of these fields that have expired.
+    fn due<'f>(&self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) -> Vec<Box<[u8]>> {
+        match self.peek_as::<Hash>(at, key) {
+            Ok(Some(hash))
+                if self.expiry != ExpiryMode::Ignore && Unexpired::new(hash, at.now).hides_any() =>
+            {
+                let is_due =
+                    |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
+                fields.filter(is_due).map(Box::from).collect()
+            }
+            _ => Vec::new(),
         }
     }
 
     /// Removes these fields as expired, whatever their times are.
-    pub fn lapse(&mut self, at: At, key: &[u8], mut fields: Vec<Box<[u8]>>) {
+    pub fn lapse(&mut self, at: At, key: &[u8], fields: Vec<Box<[u8]>>) {
+        self.lapse_as(Lapse::Removed, at, key, fields);
+    }
+
+    /// Like [`Keyspace::lapse`]; `how` says what listeners are told.
+    pub(crate) fn lapse_as(&mut self, how: Lapse, at: At, key: &[u8], mut fields: Vec<Box<[u8]>>) {
         if fields.is_empty() {
             return;
         }
@@ -79,7 +127,7 @@ impl Keyspace {
         });
         if let (Ok(Some(was_last)), false) = (removal, fields.is_empty()) {
             self.watches.mark(at.db, key, Change::Written);
-            self.lapsed.push(Lapsed { db: at.db, key: key.into(), fields, was_last });
+            self.lapsed.push(Lapsed { db: at.db, key: key.into(), fields, was_last, how });
         }
     }
 

@@ -23,6 +23,7 @@ mod page;
 mod pages;
 mod slots;
 mod table;
+mod tuning;
 pub mod value;
 mod watch;
 
@@ -39,7 +40,7 @@ use entry::Meta;
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
-pub use lapse::Lapsed;
+pub use lapse::{Lapse, Lapsed};
 pub use lazy::LazyFree;
 pub use lookup::Lookups;
 use memo::Memo;
@@ -47,6 +48,7 @@ pub use observe::WriteObserver;
 use page::NewValue;
 pub use page::{Page, Showing};
 use table::Place;
+pub use tuning::Tuning;
 pub use value::{Collection, ValueRef};
 use value::{Str, Value};
 use watch::Watches;
@@ -96,6 +98,7 @@ pub struct Keyspace {
     /// The fields that were removed because they had expired.
     lapsed: Vec<Lapsed>,
     dialect: Dialect,
+    tuning: Tuning,
     cursor: ExpiryCursor,
     observer: Option<Box<dyn WriteObserver>>,
     watches: Watches,
@@ -144,6 +147,7 @@ impl Keyspace {
             expired_total: 0,
             lapsed: Vec::new(),
             dialect: Dialect::default(),
+            tuning: Tuning::default(),
             cursor: ExpiryCursor::default(),
             observer: None,
             watches: Watches::default(),

@@ -8,7 +8,7 @@ use kv_core::directive::{OutputLimit, Settings, Value};
 
 use super::Timing;
 use crate::command::events::Events;
-use crate::keyspace::{LazyFree, Policy, Tracking, value};
+use crate::keyspace::{LazyFree, Policy, Tracking, Tuning, value};
 use crate::persist::rdb::Dialect;
 use crate::resp::Limits;
 use crate::server::{EndpointType, Patience};
@@ -120,6 +120,8 @@ pub struct Tunables {
     pub large_replies: LargeLog,
     /// `notify-keyspace-events`; empty if there are no notifications.
     pub events: Events,
+    /// `import-mode`, `hll-sparse-max-bytes` and `bf.*`.
+    pub data: Tuning,
     /// `kv-rdb-dialect`.
     pub dialect: Dialect,
     /// `tracking-table-max-keys`; 0 for no limit.
@@ -202,6 +204,7 @@ impl Tunables {
             ),
             events: events(settings.text("notify-keyspace-events")),
             tracked_keys: count("tracking-table-max-keys"),
+            data: data_tuning(settings),
             dialect: if settings.text("kv-rdb-dialect") == "valkey" {
                 Dialect::Valkey
             } else {
@@ -250,6 +253,24 @@ fn tracking(settings: &Settings) -> Tracking {
             decay_minutes: number("lfu-decay-time"),
         },
         _ => Tracking::Off,
+    }
+}
+
+fn data_tuning(settings: &Settings) -> Tuning {
+    let count = |name| usize::try_from(settings.number(name)).unwrap_or(usize::MAX);
+    let usual = value::bloom::Plan::default();
+    Tuning {
+        imports: settings.bool("import-mode"),
+        sparse_bytes: count("hll-sparse-max-bytes"),
+        bloom: value::bloom::Plan {
+            capacity: settings.number("bf.bloom-capacity"),
+            error_rate: settings.text("bf.bloom-fp-rate").parse().unwrap_or(usual.error_rate),
+            expansion: u32::try_from(settings.number("bf.bloom-expansion")).unwrap_or(u32::MAX),
+            tightening: settings.text("bf.bloom-tightening-ratio").parse().unwrap_or(usual.tightening),
+            ..usual
+        },
+        random_seeds: settings.bool("bf.bloom-use-random-seed"),
+        bloom_bytes: count("bf.bloom-memory-usage-limit"),
     }
 }
 

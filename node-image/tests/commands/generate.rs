@@ -115,8 +115,17 @@ pub struct Generator<S> {
 
 impl<S: Source> Generator<S> {
     pub fn new(source: S) -> Self {
+        Self::of_some(source, |_, _| true)
+    }
+
+    /// A generator for the templates that `takes` accepts. It gets the mark, which may be empty, and the command's name.
+    pub fn of_some(source: S, mut takes: impl FnMut(&str, &str) -> bool) -> Self {
         let lines = TEMPLATES.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-        Self { templates: lines.map(tokens).collect(), source, now: 0, last_id: 0 }
+        let templates = lines.map(tokens).filter_map(|mut tokens| {
+            let mark = if tokens[0].starts_with('@') { tokens.remove(0) } else { "" };
+            takes(mark, tokens[0]).then_some(tokens)
+        });
+        Self { templates: templates.collect(), source, now: 0, last_id: 0 }
     }
 
     pub fn next(&mut self, now: u64) -> Vec<Vec<u8>> {
@@ -243,6 +252,7 @@ impl<S: Source> Generator<S> {
                     "b",
                 ])
                 .into(),
+            "D" => source.pick(&["eaf06c6480b2cd11", "272B57E6D7C0A9E5", "2d06800538d394c2"]).into(),
             "i" => source.within(-6, 12).to_string(),
             "n" => source.below(6).to_string(),
             "x" => match source.below(20) {

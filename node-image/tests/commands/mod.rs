@@ -4,5 +4,6 @@
 
 pub mod content;
 pub mod generate;
+pub mod known;
 pub mod node;
 pub mod reply;

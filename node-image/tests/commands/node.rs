@@ -1,7 +1,7 @@
 //! The command table on a keyspace of its own.
 
 use kv_node::command::{Args, Ctx, Effects, Handler, Settings, table};
-use kv_node::keyspace::{ExpiryMode, Keyspace};
+use kv_node::keyspace::{ExpiryMode, Keyspace, Lapse};
 use kv_node::resp::{Protocol, Reply as Writer};
 
 use super::reply::Reply;
@@ -72,7 +72,7 @@ impl Node {
     pub fn take_expired(&mut self) -> Vec<Effect> {
         let expired = self.keyspace.take_expired();
         let keys = expired.into_iter().map(|(db, key)| (db, vec![b"DEL".to_vec(), key.into()]));
-        let fields = self.keyspace.take_lapsed().into_iter();
+        let fields = self.keyspace.take_lapsed().into_iter().filter(|it| it.how != Lapse::Overwritten);
         keys.chain(fields.map(|it| (it.db, it.command().into_iter().map(Vec::from).collect()))).collect()
     }
 

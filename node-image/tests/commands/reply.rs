@@ -49,6 +49,10 @@ impl Reply {
 
     /// Whether both are moments or spans between which there is no more than the time between two executions.
     pub fn is_about(&self, other: &Self, seconds: bool) -> bool {
+        if let (Self::Array(_, these), Self::Array(_, those)) = (self, other) {
+            let mut pairs = these.iter().zip(those);
+            return these.len() == those.len() && pairs.all(|(a, b)| a == b || a.is_about(b, seconds));
+        }
         let number = |reply: &Self| match reply {
             Self::Line(line) => line.strip_prefix(':')?.parse::<i64>().ok().filter(|number| *number > 0),
             _ => None,
@@ -72,18 +76,33 @@ impl Reply {
         matches!(self, Self::Array(_, items) if items.first() != Some(&Self::Bulk(b"0".to_vec())))
     }
 
-    /// What has to be the same for the command `name`: not the order of what has none, not the choices of chance, and
-    /// not how many digits of a score are shown, which differs between versions of Redis, and not the sign of 0, which differs between its encodings.
-    pub fn comparable(mut self, name: &str, args: usize) -> Self {
-        self.shorten_numbers(name.starts_with('Z'));
+    /// Whether it is an error.
+    pub fn is_error(&self) -> bool {
+        matches!(self, Self::Line(line) if line.starts_with('-'))
+    }
+
+    /// What has to be the same for the command `name`: not the order of what has none, not the choices of chance, not
+    /// times, and not the sign of 0, which differs between the encodings of Redis. Unless `strict`, neither how many
+    /// digits of a score are shown, nor what versions of Redis count differently.
+    pub fn comparable(mut self, name: &str, command: &[Vec<u8>], strict: bool) -> Self {
+        let args = command.len();
+        let has = |word: &str| command.iter().any(|arg| arg == word.as_bytes());
+        self.shorten_numbers(name.starts_with('Z') || name.starts_with("BZ"), strict);
         match name {
             "SCAN" | "SSCAN" => self.map_items(1, |items| items.sort()),
+            "HSCAN" | "ZSCAN" if has("NOVALUES") || has("NOSCORES") => {
+                self.map_items(1, |items| items.sort())
+            }
             "HSCAN" | "ZSCAN" => self.map_items(1, sort_pairs),
             "HGETALL" => self.map_all(sort_pairs),
             "HKEYS" | "HVALS" | "SMEMBERS" | "SINTER" | "SUNION" | "SDIFF" | "KEYS" | "SPOP" | "SORT" => {
                 self.map_all(|items| items.sort())
             }
-            "XINFO" => self.without_layout(),
+            "GEOSEARCH" if has("BYPOLYGON") && !(has("ASC") || has("DESC")) => {
+                self.map_all(|items| items.sort())
+            }
+            "XINFO" => self.without_layout(strict),
+            "XREADGROUP" if has("CLAIM") => self.without_idle_times(),
             // How long an entry has been pending.
             "XPENDING" => self.map_all(|items| {
                 for item in items {
@@ -97,7 +116,7 @@ impl Reply {
             "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" if args > 2 => {
                 self.map_all(|items| items.iter_mut().for_each(blank))
             }
-            "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" => {
+            "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" | "RANDOMKEY" => {
                 let mut reply = self;
                 blank(&mut reply);
                 reply
@@ -106,37 +125,53 @@ impl Reply {
         }
     }
 
-    /// Forgets how a stream is laid out, and of a group what newer servers count otherwise: consumers that got nothing yet, and
-    /// entries of a stream from which some were deleted.
-    fn without_layout(self) -> Self {
-        let is_kept = |name: &Self| {
-            !["radix-tree-keys", "radix-tree-nodes", "consumers", "entries-read", "lag"]
-                .iter()
-                .any(|other| *name == Self::Bulk((*other).into()))
-        };
+    /// Forgets how a stream is laid out, and its times. Unless `strict`, also what newer servers count otherwise:
+    /// consumers that got nothing yet, and entries of a stream from which some were deleted.
+    fn without_layout(self, strict: bool) -> Self {
+        let is_any = |name: &Self, names: &[&str]| names.iter().any(|it| *name == Self::Bulk((*it).into()));
         self.map_all(|items| {
-            if items.iter().all(|item| matches!(item, Self::Array(..))) {
-                let groups = std::mem::take(items);
-                *items = groups.into_iter().map(Self::without_layout).collect();
-            } else {
-                let pairs = items.chunks(2).filter(|pair| is_kept(&pair[0]));
-                *items = pairs.flatten().cloned().collect();
+            let mut before = Self::Bulk(Vec::new());
+            for item in items {
+                let is_layout = is_any(&before, &["radix-tree-keys", "radix-tree-nodes"])
+                    || (!strict && is_any(&before, &["consumers", "entries-read", "lag"]));
+                let is_moment = matches!(item, Self::Line(line) if line.starts_with(':') && line.len() == 14);
+                let is_span = is_any(&before, &["idle", "inactive"]) && *item != Self::Line(":-1".into());
+                before = std::mem::replace(item, Self::Line("?".into()));
+                if !(is_layout || is_moment || is_span) {
+                    *item = before.clone().without_layout(strict);
+                }
             }
         })
     }
 
-    fn shorten_numbers(&mut self, has_scores: bool) {
+    /// Forgets how long claimed entries were pending, which also decides their order.
+    fn without_idle_times(self) -> Self {
+        self.map_all(|items| {
+            if let [Self::Bulk(_), _, Self::Line(idle), Self::Line(_)] = items.as_mut_slice() {
+                return idle.clear();
+            }
+            *items = std::mem::take(items).into_iter().map(Self::without_idle_times).collect();
+            if items.iter().all(|item| matches!(item, Self::Array(_, parts) if parts.len() == 4)) {
+                items.sort();
+            }
+        })
+    }
+
+    fn shorten_numbers(&mut self, has_scores: bool, strict: bool) {
         // Redis 7.0 shows 17 digits where fewer say the same, and an exponent with large numbers and small ones.
         let most = if has_scores { usize::MAX } else { 17 };
         let shortened = |text: &str| match text {
             "-0" => Some("0".to_owned()),
+            _ if strict && !(has_scores && digits(text) >= 16) => None,
             _ if has_scores && text.contains(['.', 'e']) || (16..=most).contains(&digits(text)) => {
                 Some(text.parse::<f64>().ok()?.to_string())
             }
             _ => None,
         };
         match self {
-            Self::Array(_, items) => items.iter_mut().for_each(|item| item.shorten_numbers(has_scores)),
+            Self::Array(_, items) => {
+                items.iter_mut().for_each(|item| item.shorten_numbers(has_scores, strict))
+            }
             Self::Bulk(bytes) => {
                 if let Some(text) = std::str::from_utf8(bytes).ok().and_then(shortened) {
                     *bytes = text.into_bytes();

@@ -1,9 +1,13 @@
-//! Random commands, run by a real Redis server and by the command table: the replies must be the same. What the table
-//! says is to be replicated goes to a second keyspace, which must hold the same data in the end.
+//! Random commands, run by a real Redis or Valkey and by the command table: the replies must be the same, except for
+//! those in `commands/known.rs`. What the table says is to be replicated goes to a second keyspace, which must hold the same data.
 //!
-//! A failure prints the seed; `SEED` replays it, `KV_DIFFERENTIAL_COMMANDS` sets how many commands run.
-//! `KV_DIFFERENTIAL_SERVER` names another program than `redis-server`; differences in the texts of errors are then only
-//! printed.
+//! | variable | meaning |
+//! |---|---|
+//! | `SEED` | replays a failure, which prints it |
+//! | `KV_DIFFERENTIAL_COMMANDS` | how many commands run in each protocol |
+//! | `KV_DIFFERENTIAL_SERVER` | another program than `redis-server` |
+//! | `KV_DIFFERENTIAL_NODE` | a `kv-node` that answers in place of the table; replication is not checked then |
+//! | `KV_DIFFERENTIAL_SKIP` | names of commands to leave out, with commas between them |
 
 #![allow(
     clippy::unwrap_used,
@@ -17,29 +21,35 @@
 mod commands;
 mod redis;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kv_node::command::{Args, Handler, table};
+use kv_node::command::{Args, Flags, Handler, table};
 use kv_node::keyspace::ExpiryMode;
 use kv_node::keyspace::value::Limits;
-use kv_node::resp::{Protocol, parse_i64};
+use kv_node::resp::Protocol;
 use proptest::prelude::*;
 
 use commands::content::{contents, of_key};
 use commands::generate::{ANY, Generator};
-use commands::node::{DATABASES, Node, words};
+use commands::known::{self, Kind};
+use commands::node::{Node, words};
 use commands::reply::Reply;
-use redis::Redis;
+use redis::{BLOCK_ENTRIES, Redis};
+
+type Argv = Vec<Vec<u8>>;
 
 /// Commands between two comparisons of all the data with those of Redis.
 const ROUND: usize = 2000;
 
-/// Commands between two comparisons of all the data with those of the replica.
-const COPY_ROUND: usize = 50;
+/// The most commands that are sent at once. After them all the data are compared with those of the replica.
+const BATCH: usize = 50;
 
-/// Commands that are shown before the one that failed.
-const HISTORY: usize = 30;
+/// How many earlier commands are kept, and how many of those on the same keys are shown with a difference.
+const HISTORY: (usize, usize) = (2000, 8);
+
+/// The comparison ends at this number of kinds of differences.
+const DIFFERENCES: usize = 60;
 
 fn number(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
@@ -57,159 +67,182 @@ fn argv(words: &[&str]) -> Vec<Vec<u8>> {
     words.iter().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// Whether the reply is known to be another one: by the version of Redis, or on purpose.
-fn is_known_difference(name: &str, command: &[Vec<u8>]) -> bool {
-    match name {
-        // Has WITHSCORE now.
-        "ZRANK" | "ZREVRANK" => command.len() > 3,
-        // Refuses this as a rank now.
-        "LPOS" => command.iter().any(|arg| *arg == i64::MIN.to_string().as_bytes()),
-        // Redis 7.0 looks for the key first, and wants an end.
-        "BITCOUNT" | "BITPOS" => {
-            let is_unit = |arg: &Vec<u8>| [&b"BYTE"[..], b"BIT"].contains(&&**arg);
-            let numbers = if name == "BITCOUNT" { 2 } else { 3 };
-            let rest = command.get(2..).unwrap_or_default();
-            let fits = rest.len() <= numbers + 1
-                && rest.iter().take(numbers).all(|arg| parse_i64(arg).is_some())
-                && rest.iter().skip(numbers).all(is_unit);
-            (name == "BITCOUNT" && command.len() == 3) || !fits
-        }
-        _ => false,
-    }
-}
-
-/// Whether a key expires while the test runs: each server then says for itself when it is gone.
-fn expires_soon(name: &str, command: &[Vec<u8>]) -> bool {
-    let comes_third = ["EXPIRE", "PEXPIRE", "SETEX", "PSETEX"].contains(&name);
-    command.windows(2).enumerate().any(|(index, pair)| {
-        let is_time = if comes_third { index == 1 } else { [&b"EX"[..], b"PX"].contains(&&*pair[0]) };
-        is_time && parse_i64(&pair[1]).is_some_and(|time| (1..10_000).contains(&time))
-    })
-}
-
 /// The last argument, if it is a number.
 fn addend(command: &[Vec<u8>]) -> f64 {
     let text = command.last().and_then(|arg| std::str::from_utf8(arg).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0.0)
 }
 
+fn name_of(command: &Argv) -> &str {
+    std::str::from_utf8(&command[0]).unwrap()
+}
+
+/// What gives our replies.
+enum Subject {
+    /// The command table, and its replica.
+    Table(Box<[Node; 2]>),
+    Program(Redis),
+}
+
+impl Subject {
+    fn new(protocol: Protocol, seed: u64) -> Self {
+        if let Ok(program) = std::env::var("KV_DIFFERENTIAL_NODE") {
+            let mut node = Redis::start(&program);
+            speak(&mut node, protocol);
+            return Self::Program(node);
+        }
+        Limits { stream_entries: BLOCK_ENTRIES, ..Limits::current() }.make_current();
+        let node = Node::new(ExpiryMode::Delete, protocol, seed);
+        Self::Table(Box::new([node, Node::new(ExpiryMode::Ignore, protocol, seed ^ 1)]))
+    }
+
+    fn execute(&mut self, commands: &[Argv]) -> Vec<Reply> {
+        let [node, replica] = match self {
+            Self::Table(nodes) => &mut **nodes,
+            Self::Program(node) => {
+                node.send(commands);
+                return node.receive(commands);
+            }
+        };
+        let execute = |command: &Argv| {
+            let (reply, replicated) = node.execute(command, now());
+            for effect in replicated {
+                if let Err(failure) = replica.apply(&effect, now()) {
+                    panic!("{failure}, an effect of {}", words(command));
+                }
+            }
+            // The next command may cover a difference up.
+            assert_eq!(difference(node, replica, command), None, "the replica after {}", words(command));
+            reply
+        };
+        let replies = commands.iter().map(execute).collect();
+        assert_eq!(contents(&node.keyspace), contents(&replica.keyspace), "the replica differs");
+        assert_eq!(node.keyspace.used_memory() > 0, replica.keyspace.used_memory() > 0);
+        replies
+    }
+}
+
+fn speak(server: &mut Redis, protocol: Protocol) {
+    if protocol == Protocol::Resp3 {
+        server.ask(&["HELLO", "3"]);
+    }
+}
+
 struct Comparison {
     redis: Redis,
-    node: Node,
-    replica: Node,
-    history: VecDeque<String>,
-    /// The commands that this server is too old for, and those that `KV_DIFFERENTIAL_SKIP` names.
-    unknown: Vec<String>,
-    seed: u64,
+    kind: Kind,
+    subject: Subject,
+    history: VecDeque<(Argv, Reply)>,
+    /// The number of random commands whose replies were compared.
+    compared: usize,
+    /// The first example of each kind of difference.
+    differences: BTreeMap<String, String>,
 }
 
 impl Comparison {
     fn new(protocol: Protocol, seed: u64) -> Self {
-        let mut redis = Redis::start();
-        // Small blocks, so that streams have several.
-        let blocks = Limits { stream_entries: 5, ..Limits::current() };
-        redis.execute(&argv(&["CONFIG", "SET", "stream-node-max-entries", "5"]));
-        blocks.make_current();
-        if protocol == Protocol::Resp3 {
-            redis.execute(&argv(&["HELLO", "3"]));
-        }
-        let node = Node::new(ExpiryMode::Delete, protocol, seed);
-        let replica = Node::new(ExpiryMode::Ignore, protocol, seed ^ 1);
-        let mut unknown = vec!["HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX", "HPERSIST", "HPEXPIRETIME"];
-        unknown.retain(|name| !redis.knows(name.as_bytes()));
-        let skipped = std::env::var("KV_DIFFERENTIAL_SKIP").unwrap_or_default();
-        let unknown = unknown.into_iter().chain(skipped.split(',')).map(str::to_uppercase).collect();
-        Self { redis, node, replica, history: VecDeque::new(), unknown, seed }
+        let program = std::env::var("KV_DIFFERENTIAL_SERVER");
+        let mut redis = Redis::start(program.as_deref().unwrap_or("redis-server"));
+        let kind = redis.kind();
+        speak(&mut redis, protocol);
+        let subject = Subject::new(protocol, seed);
+        Self { redis, kind, subject, history: VecDeque::new(), compared: 0, differences: BTreeMap::new() }
     }
 
-    fn step(&mut self, command: &[Vec<u8>]) {
-        let name = String::from_utf8_lossy(&command[0]).to_uppercase();
-        if is_known_difference(&name, command) || expires_soon(&name, command) || self.unknown.contains(&name)
-        {
-            return;
-        }
-        let mut theirs = self.redis.execute(command);
-        let (ours, replicated) = self.node.execute(command, now());
-        self.history.push_back(format!("{} -> {theirs:?}", words(command)));
-        if self.history.len() > HISTORY {
-            self.history.pop_front();
-        }
-        if name.ends_with("SCAN")
-            && (theirs.is_partial_scan() || ours.is_partial_scan() || !command.contains(&b"0".to_vec()))
-        {
-            return;
-        }
-        if theirs != ours && name.ends_with("INCRBYFLOAT") && theirs.is_near(&ours, addend(command)) {
-            // Redis' 80-bit floats show noise where decimals are added exactly here. Both go on with the exact sum.
-            replicated.iter().for_each(|(_, effect)| _ = self.redis.execute(effect));
-            theirs = ours.clone();
-        }
-        if ["TTL", "EXPIRETIME", "PTTL", "PEXPIRETIME"].contains(&&*name)
-            && theirs.is_about(&ours, !name.starts_with('P'))
-        {
-            theirs = ours.clone();
-        }
-        // Servers of other versions word some errors differently.
-        if let (Reply::Line(one), Reply::Line(other)) = (&theirs, &ours)
-            && self.redis.is_other
-            && [one, other].iter().all(|line| line.starts_with("-ERR "))
-        {
-            if one != other {
-                println!("{name}: {one} | {other}");
-            }
-            theirs = ours.clone();
-        }
-        let theirs = theirs.comparable(&name, command.len());
-        let ours = ours.comparable(&name, command.len());
-        assert!(
-            theirs == ours,
-            "SEED={}: {}\n redis: {theirs:?}\n  ours: {ours:?}\nbefore:\n{}",
-            self.seed,
-            words(command),
-            self.history.iter().map(|line| format!("  {line}\n")).collect::<String>(),
-        );
-        for effect in replicated {
-            if let Err(failure) = self.replica.apply(&effect, now()) {
-                panic!("seed {}: {failure}, an effect of {}", self.seed, words(command));
-            }
-        }
-        self.compare_keys(command);
-    }
-
-    /// Compares the keys of a command with those of the replica at once: the next command may cover a difference up.
-    fn compare_keys(&self, command: &[Vec<u8>]) {
-        let Some(difference) = difference(&self.node, &self.replica, command) else { return };
-        panic!("SEED={}: the replica differs after {}: {difference}", self.seed, words(command));
-    }
-
-    /// Compares all the data of database 0, and with the replica those of all databases.
-    fn compare_data(&mut self) {
-        for kind in ["s", "h", "l", "e", "z", "w", "c", "g", "r"] {
-            for index in 1..=4 {
-                let key = format!("{kind}{index}");
-                for read in
-                    [vec!["TYPE", &key], vec!["PEXPIRETIME", &key], read_whole(self.type_of(&key), &key)]
-                {
-                    let read = argv(&read);
-                    self.step(&read);
-                    let name = String::from_utf8_lossy(&read[0]).into_owned();
-                    let ours = self.node.execute(&read, now()).0.comparable(&name, 0);
-                    let copy = self.replica.execute(&read, now()).0.comparable(&name, 0);
-                    assert_eq!(ours, copy, "seed {}: the replica differs at {key}", self.seed);
+    /// Runs commands at both, and returns our replies. After a difference that may have changed data, both begin anew.
+    fn run(&mut self, commands: Vec<Argv>) -> Vec<Reply> {
+        self.redis.send(&commands);
+        let ours = self.subject.execute(&commands);
+        let theirs = self.redis.receive(&commands);
+        for ((command, theirs), ours) in commands.into_iter().zip(theirs).zip(&ours) {
+            if theirs != *ours && !self.agree(&command, &theirs, ours) {
+                let is_listed = known::is_listed(self.kind, &command, &theirs, ours);
+                if !is_listed {
+                    self.note(&command, &theirs, ours);
+                }
+                let writes = table::lookup(&command[0]).is_some_and(|spec| spec.flags.contains(Flags::WRITE));
+                if (writes || !is_listed) && !(theirs.is_error() && ours.is_error()) {
+                    self.history.clear();
+                    self.redis.ask(&["FLUSHALL"]);
+                    self.subject.execute(&[argv(&["FLUSHALL"])]);
+                    break;
                 }
             }
+            if self.history.len() == HISTORY.0 {
+                self.history.pop_front();
+            }
+            self.history.push_back((command, theirs));
+            self.compared += 1;
         }
-        let lens = |node: &Node| (0..DATABASES).map(|db| node.keyspace.len(db)).collect::<Vec<_>>();
-        assert_eq!(lens(&self.node), lens(&self.replica), "seed {}: numbers of keys", self.seed);
-        assert_eq!(self.node.keyspace.used_memory() > 0, self.replica.keyspace.used_memory() > 0);
+        ours
     }
 
-    fn type_of(&mut self, key: &str) -> String {
-        match self.node.execute(&argv(&["TYPE", key]), now()).0 {
-            Reply::Line(line) => line[1..].to_owned(),
-            other => panic!("TYPE replies {other:?}"),
+    /// Whether two replies that are not the same mean the same.
+    fn agree(&mut self, command: &Argv, theirs: &Reply, ours: &Reply) -> bool {
+        let name = name_of(command);
+        let is_partial =
+            || theirs.is_partial_scan() || ours.is_partial_scan() || !command.contains(&b"0".to_vec());
+        if name.ends_with("SCAN") && !theirs.is_error() && !ours.is_error() && is_partial() {
+            return true;
         }
+        if let (true, Reply::Bulk(sum)) = (is_float_sum(command), ours)
+            && theirs.is_near(ours, addend(command))
+        {
+            // Redis' 80-bit floats show noise where decimals are added exactly here. Both go on with the exact sum.
+            let text = |bytes| std::str::from_utf8(bytes).unwrap();
+            match name {
+                "INCRBYFLOAT" => self.redis.ask(&["SET", text(&command[1]), text(sum), "KEEPTTL"]),
+                _ => self.redis.ask(&["HSET", text(&command[1]), text(&command[2]), text(sum)]),
+            };
+            return true;
+        }
+        if name.ends_with("TTL") || name.ends_with("EXPIRETIME") {
+            let seconds = !name.trim_start_matches('H').starts_with('P');
+            if theirs.is_about(ours, seconds) {
+                return true;
+            }
+        }
+        let comparable = |reply: &Reply| reply.clone().comparable(name, command, self.kind == Kind::Valkey);
+        comparable(theirs) == comparable(ours)
     }
+
+    fn note(&mut self, command: &Argv, theirs: &Reply, ours: &Reply) {
+        let gist = |reply: &Reply| {
+            format!("{reply:?}").chars().take(if reply.is_error() { 24 } else { 1 }).collect::<String>()
+        };
+        let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+        let keys =
+            table::lookup(args[0]).map(|spec| spec.keys.positions(Args::new(&args))).unwrap_or_default();
+        let related =
+            self.history.iter().rev().filter(|(it, _)| keys.iter().any(|key| it.contains(&command[*key])));
+        let shown = if theirs.is_error() && ours.is_error() { 0 } else { HISTORY.1 };
+        let before: String = related
+            .take(shown)
+            .map(|(it, reply)| format!("   after: {} -> {reply:?}\n", words(it)))
+            .collect();
+        let example = format!("{}\n  theirs: {theirs:?}\n    ours: {ours:?}\n{before}", words(command));
+        self.differences
+            .entry(format!("{} {} {}", name_of(command), gist(theirs), gist(ours)))
+            .or_insert(example);
+    }
+
+    /// Compares all the data of database 0.
+    fn compare_data(&mut self) {
+        let kinds = ["s", "h", "l", "e", "z", "w", "c", "g", "r"];
+        let keys: Vec<_> =
+            kinds.iter().flat_map(|kind| (1..=4).map(move |index| format!("{kind}{index}"))).collect();
+        let compared = self.compared;
+        let types = self.run(keys.iter().map(|key| argv(&["TYPE", key])).collect());
+        let reads =
+            keys.iter().zip(&types).flat_map(|(key, kind)| [vec!["PEXPIRETIME", key], read_whole(kind, key)]);
+        self.run(reads.map(|read| argv(&read)).collect());
+        self.compared = compared;
+    }
+}
+
+/// Whether the reply may have to be written to the other server before the next command runs.
+fn is_float_sum(command: &Argv) -> bool {
+    command[0].ends_with(b"INCRBYFLOAT")
 }
 
 /// Where the keys of a command differ between a node and its replica.
@@ -223,8 +256,8 @@ fn difference(node: &Node, replica: &Node, command: &[Vec<u8>]) -> Option<String
 }
 
 /// The command that shows all of a value.
-fn read_whole(type_name: String, key: &str) -> Vec<&str> {
-    match &*type_name {
+fn read_whole<'k>(kind: &Reply, key: &'k str) -> Vec<&'k str> {
+    match &format!("{kind:?}")[1..] {
         "list" => vec!["LRANGE", key, "0", "-1"],
         "hash" => vec!["HGETALL", key],
         "set" => vec!["SMEMBERS", key],
@@ -238,18 +271,35 @@ fn compare(protocol: Protocol) {
     let seed = number("SEED", 1);
     let commands = number("KV_DIFFERENTIAL_COMMANDS", 40_000) as usize;
     println!("SEED={seed}");
-    let mut generator = Generator::new(fastrand::Rng::with_seed(seed));
     let mut comparison = Comparison::new(protocol, seed);
-    for step in 1..=commands {
-        comparison.step(&generator.next(now()));
-        if step % COPY_ROUND == 0 {
-            let (node, replica) = (&comparison.node.keyspace, &comparison.replica.keyspace);
-            assert_eq!(contents(node), contents(replica), "SEED={seed}: the replica differs");
+    let kind = comparison.kind;
+    let skipped = std::env::var("KV_DIFFERENTIAL_SKIP").unwrap_or_default().to_uppercase();
+    let random = fastrand::Rng::with_seed(if protocol == Protocol::Resp2 { seed } else { !seed });
+    let mut generator = Generator::of_some(random, |mark, name| {
+        known::has_options(kind, mark)
+            && comparison.redis.knows(name)
+            && !skipped.split(',').any(|it| it == name)
+    });
+    let (mut done, mut batch) = (0, Vec::new());
+    while comparison.compared < commands && comparison.differences.len() < DIFFERENCES {
+        let command = generator.next(now());
+        if known::is_left_out(kind, name_of(&command), &command) {
+            continue;
         }
-        if step % ROUND == 0 {
+        done += 1;
+        let ends_round = done % ROUND == 0 || comparison.compared + batch.len() + 1 >= commands;
+        let ends_batch = ends_round || batch.len() + 1 == BATCH || is_float_sum(&command);
+        batch.push(command);
+        if ends_batch {
+            comparison.run(std::mem::take(&mut batch));
+        }
+        if ends_round {
             comparison.compare_data();
         }
     }
+    println!("{} commands in {protocol:?} were compared with {kind:?}", comparison.compared);
+    let examples: String = comparison.differences.into_values().collect();
+    assert!(examples.is_empty(), "SEED={seed}: replies differ\n{examples}");
 }
 
 #[test]

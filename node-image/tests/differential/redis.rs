@@ -1,29 +1,35 @@
-//! The Redis server that is compared with.
+//! A server that is compared: a Redis, a Valkey, or a node.
 
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use kv_node::resp::encode;
+
+use crate::Argv;
+use crate::commands::known::Kind;
 use crate::commands::node::DATABASES;
 use crate::commands::reply::Reply;
 
-/// A `redis-server` process that ends with this value.
+/// The most entries in a block of a stream.
+pub const BLOCK_ENTRIES: usize = 5;
+
+/// A server process that ends with this value.
 pub struct Redis {
-    /// `KV_DIFFERENTIAL_SERVER` has named the program.
-    pub is_other: bool,
     process: Child,
     stream: BufReader<UnixStream>,
     _dir: tempfile::TempDir,
 }
 
 impl Redis {
-    pub fn start() -> Self {
+    pub fn start(program: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory for the server");
         let socket = dir.path().join("redis.sock");
-        let other = std::env::var("KV_DIFFERENTIAL_SERVER").ok();
-        let mut process = Command::new(other.as_deref().unwrap_or("redis-server"))
+        let mut process = Command::new(program)
             .args(["--port", "0", "--save", "", "--appendonly", "no", "--databases", &DATABASES.to_string()])
+            // Small blocks, so that streams have several.
+            .args(["--stream-node-max-entries", &BLOCK_ENTRIES.to_string()])
             .arg("--unixsocket")
             .arg(&socket)
             .current_dir(dir.path())
@@ -36,30 +42,62 @@ impl Redis {
                 Ok(stream) => break stream,
                 Err(error) if Instant::now() > deadline => {
                     let _ = process.kill();
-                    panic!("redis-server does not listen on its socket: {error}");
+                    panic!("{program} does not listen on its socket: {error}");
                 }
                 Err(_) => std::thread::sleep(Duration::from_millis(10)),
             }
         };
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        Self { is_other: other.is_some(), process, stream: BufReader::new(stream), _dir: dir }
+        Self { process, stream: BufReader::new(stream), _dir: dir }
+    }
+
+    /// Must be asked in RESP2.
+    pub fn kind(&mut self) -> Kind {
+        match format!("{:?}", self.ask(&["INFO", "server"])) {
+            info if info.contains("valkey_version:") => Kind::Valkey,
+            info if info.contains("redis_version:7.") => Kind::Redis7,
+            _ => Kind::Redis8,
+        }
     }
 
     /// Whether the server has this command.
-    pub fn knows(&mut self, name: &[u8]) -> bool {
-        !format!("{:?}", self.execute(&[name.to_vec()])).contains("unknown command")
+    pub fn knows(&mut self, name: &str) -> bool {
+        matches!(self.ask(&["COMMAND", "INFO", name]), Reply::Array(_, rows) if matches!(rows[0], Reply::Array(..)))
     }
 
-    pub fn execute(&mut self, argv: &[Vec<u8>]) -> Reply {
-        let mut request = format!("*{}\r\n", argv.len()).into_bytes();
-        for arg in argv {
-            request.extend(format!("${}\r\n", arg.len()).into_bytes());
-            request.extend(arg);
-            request.extend(b"\r\n");
-        }
-        self.stream.get_mut().write_all(&request).expect("redis-server takes requests");
-        Reply::read(&mut self.stream)
+    pub fn ask(&mut self, words: &[&str]) -> Reply {
+        let commands = [crate::argv(words)];
+        self.send(&commands);
+        self.receive(&commands).remove(0)
     }
+
+    /// Sends commands at once. One that may wait is sent in a transaction, where it does not.
+    pub fn send(&mut self, commands: &[Argv]) {
+        let mut request = Vec::new();
+        for command in commands {
+            let (before, after): (&[u8], &[u8]) =
+                if may_wait(command) { (b"MULTI\r\n", b"EXEC\r\n") } else { (b"", b"") };
+            request.extend_from_slice(before);
+            encode(&mut request, &command.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            request.extend_from_slice(after);
+        }
+        self.stream.get_mut().write_all(&request).expect("the server takes requests");
+    }
+
+    /// The replies to the commands that were sent.
+    pub fn receive(&mut self, commands: &[Argv]) -> Vec<Reply> {
+        let mut read = || Reply::read(&mut self.stream);
+        let reply = |command: &Argv| match may_wait(command).then(|| [read(), read(), read()]) {
+            None => read(),
+            Some([_, _, Reply::Array(_, mut replies)]) => replies.remove(0),
+            Some([_, refusal, _]) => refusal,
+        };
+        commands.iter().map(reply).collect()
+    }
+}
+
+fn may_wait(command: &Argv) -> bool {
+    matches!(command[0][..], [b'B', b'L' | b'R' | b'Z', ..])
 }
 
 impl Drop for Redis {

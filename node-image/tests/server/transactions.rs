@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::commands::generate::Generator;
+use crate::commands::known::{self, Kind};
 use crate::commands::reply::Reply;
 use crate::support::wire::{Wire, compare};
 use crate::support::{Process, Run, until};
@@ -256,7 +257,7 @@ impl Peer {
 
 /// What is left to chance, or known to differ. In Redis LTRIM is a change for those who watch even if it trims nothing, and
 /// 7.0 looks for the key before it reads what BITCOUNT and BITPOS are asked.
-const LEFT_OUT: [&str; 19] = [
+const LEFT_OUT: [&str; 13] = [
     "LTRIM",
     "BITCOUNT",
     "BITPOS",
@@ -270,13 +271,6 @@ const LEFT_OUT: [&str; 19] = [
     "OBJECT",
     "ZRANK",
     "ZREVRANK",
-    // Redis 7.0 has no fields that expire.
-    "HEXPIREAT",
-    "HPEXPIREAT",
-    "HSETEX",
-    "HGETEX",
-    "HPERSIST",
-    "HPEXPIRETIME",
 ];
 
 fn name_of(command: &[Vec<u8>]) -> String {
@@ -289,7 +283,7 @@ fn comparable(reply: Reply, command: &[Vec<u8>]) -> Reply {
     if name.contains("TTL") || name.contains("EXPIRETIME") || name.contains("SCAN") {
         return Reply::Line(String::new());
     }
-    reply.comparable(&name, command.len())
+    reply.comparable(&name, command, false)
 }
 
 /// Unix time in milliseconds.
@@ -303,13 +297,22 @@ fn random_transactions_come_out_as_in_redis() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut generator = Generator::new(fastrand::Rng::with_seed(seed));
     let (redis, node) = (Process::redis(&[]), Process::node(&[]));
     let connect =
         |server: &Process| Peer(BufReader::new(TcpStream::connect(("127.0.0.1", server.port)).unwrap()));
     let mut pairs: Vec<_> = (0..3).map(|_| (connect(&redis), connect(&node))).collect();
     let mut queued: Vec<Vec<Vec<Vec<u8>>>> = vec![Vec::new(); 3];
     let words = |line: &str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
+    let mut generator = Generator::of_some(fastrand::Rng::with_seed(seed), |mark, name| {
+        let rows = pairs[0].0.execute(&words(&format!("COMMAND INFO {name}")));
+        let is_known = matches!(rows, Reply::Array(_, rows) if matches!(rows[0], Reply::Array(..)));
+        let may_wait = ["BL", "BR", "BZ"].iter().any(|start| name.starts_with(start));
+        known::has_options(Kind::Redis7, mark) && is_known && !may_wait
+    });
+    let agree = |theirs: &Reply, ours: &Reply, command: &[Vec<u8>]| {
+        comparable(theirs.clone(), command) == comparable(ours.clone(), command)
+            || known::is_listed(Kind::Redis7, command, theirs, ours)
+    };
     let (mut executed, mut refused) = (0, 0);
     let mut history = Vec::new();
     for step in 0..20_000 {
@@ -329,7 +332,10 @@ fn random_transactions_come_out_as_in_redis() {
             _ => generator.next(now()),
         };
         let name = name_of(&command);
-        if LEFT_OUT.contains(&&*name) || (name == "LPOS" && command.len() > 3) {
+        if LEFT_OUT.contains(&&*name)
+            || (name == "LPOS" && command.len() > 3)
+            || known::is_left_out(Kind::Redis7, &name, &command)
+        {
             continue;
         }
         let (theirs, ours) = (pairs[who].0.execute(&command), pairs[who].1.execute(&command));
@@ -338,11 +344,9 @@ fn random_transactions_come_out_as_in_redis() {
                 executed += 1;
                 assert_eq!(theirs.len(), ours.len());
                 let all = theirs.iter().zip(ours).zip(&queued[who]);
-                all.into_iter().all(|((theirs, ours), command)| {
-                    comparable(theirs.clone(), command) == comparable(ours.clone(), command)
-                })
+                all.into_iter().all(|((theirs, ours), command)| agree(theirs, ours, command))
             }
-            _ => comparable(theirs.clone(), &command) == comparable(ours.clone(), &command),
+            _ => agree(&theirs, &ours, &command),
         };
         let shown: Vec<_> = command.iter().map(|arg| arg.escape_ascii().to_string()).collect();
         history.push(format!("{who}: {} -> {theirs:?}", shown.join(" ")));

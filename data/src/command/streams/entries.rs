@@ -1,5 +1,6 @@
 //! Adding, showing and deleting entries.
 
+use super::references::{Done, Policy};
 use super::{end, id, ids, invalid_id, reply_entries, reply_id, start, unsigned};
 use crate::command::{Args, CommandError, CommandResult, Ctx};
 use crate::keyspace::value::stream::{Marks, StreamId, Trim};
@@ -67,15 +68,15 @@ impl Trimming {
 struct Options {
     trimming: Option<Trimming>,
     must_exist: bool,
-    /// `KEEPREF`, which is what trimming does anyway. Older servers do not know the word, so it is not replicated.
-    names_references: bool,
+    /// What trimming does to entries that groups refer to. Older servers do not know the words, so they are not replicated.
+    policy: Option<Policy>,
     /// The index of the argument that is the ID, and what it means.
     id: Option<(usize, NewId)>,
 }
 
 impl Options {
     fn parse(args: Args<'_>, adds: bool, obeys: bool) -> Result<Self, CommandError> {
-        let mut options = Self { trimming: None, must_exist: false, names_references: false, id: None };
+        let mut options = Self { trimming: None, must_exist: false, policy: None, id: None };
         let (mut limit, mut index) = (None, 2);
         while index < args.len() && options.id.is_none() {
             let more = index + 1 < args.len();
@@ -100,8 +101,8 @@ impl Options {
                 index += 1;
                 let most = usize::try_from(args.integer(index)?);
                 limit = Some(most.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
-            } else if args.is(index, "KEEPREF") {
-                options.names_references = true;
+            } else if let Some(policy) = Policy::at(args, index).filter(|_| options.policy.is_none()) {
+                options.policy = Some(policy);
             } else if adds && args.is(index, "NOMKSTREAM") {
                 options.must_exist = true;
             } else if adds {
@@ -113,6 +114,11 @@ impl Options {
         }
         options.bound(limit, adds, obeys)?;
         Ok(options)
+    }
+
+    /// The policy and the trimming, if each entry must be checked against the groups.
+    fn careful(&self) -> Option<(Policy, Trimming)> {
+        self.policy.filter(|policy| *policy != Policy::Keep).zip(self.trimming)
     }
 
     /// Sets how many entries may be removed at a time.
@@ -152,7 +158,7 @@ fn most_entries(args: Args<'_>, index: usize) -> Result<Trim, CommandError> {
     most.map(Trim::Len).map_err(|_| CommandError::text("ERR The MAXLEN argument must be >= 0."))
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value ...`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value ...`
 pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, true, ctx.settings.obeys)?;
     let (id_at, new_id) = options.id.unwrap_or((args.len(), NewId::Auto));
@@ -180,14 +186,16 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if fields.iter().map(|text| text.len()).sum::<usize>() > ENTRY_MAX {
         return Err(CommandError::text("ERR Elements are too large to be stored"));
     }
+    let mut done = None;
     let (len, trimmed) = ctx.keyspace.upsert(at, key, |stream: &mut Stream| {
         stream.push(id, fields);
-        let trimmed = options.trimming.map_or(0, |trimming| trimming.run(stream));
+        done = options.careful().map(|(policy, it)| Done::trim(stream, policy, it.trim, it.most));
+        let trimmed = options.trimming.filter(|_| done.is_none()).map_or(0, |trimming| trimming.run(stream));
         (stream.len(), trimmed)
     })?;
     ctx.effects.changed(1);
     reply_id(&mut ctx.reply, id);
-    let roughly = options.names_references || options.trimming.is_some_and(|trimming| trimming.roughly);
+    let roughly = options.policy.is_some() || options.trimming.is_some_and(|trimming| trimming.roughly);
     if roughly || !matches!(new_id, NewId::Given(_)) {
         // Replicas and the file get the exact length after an approximate trim. They then have the same entries,
         // because the oldest are removed first.
@@ -200,20 +208,31 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         };
         ctx.effects.replicate(&[&[b"XADD", key], trimming, &[&text], fields].concat());
     }
+    if let Some(done) = done {
+        done.replicate(ctx, key);
+    }
     Ok(())
 }
 
-/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
+/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]`
 pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, false, ctx.settings.obeys)?;
     let Some(trimming) = options.trimming else {
         return Err(CommandError::Syntax);
     };
     let (at, key) = (ctx.at(), args.at(1));
+    if let Some((policy, Trimming { trim, most, .. })) = options.careful() {
+        let done =
+            ctx.keyspace.modify(at, key, |stream: &mut Stream| Done::trim(stream, policy, trim, most))?;
+        let done = done.unwrap_or_default();
+        done.replicate(ctx, key);
+        ctx.reply.count(done.removed());
+        return Ok(());
+    }
     let trimmed = ctx.keyspace.modify(at, key, |stream: &mut Stream| (trimming.run(stream), stream.len()))?;
     let (trimmed, len) = trimmed.unwrap_or_default();
     ctx.effects.changed(trimmed);
-    if (trimming.roughly || options.names_references) && trimmed > 0 {
+    if (trimming.roughly || options.policy.is_some()) && trimmed > 0 {
         let mut digits = itoa::Buffer::new();
         ctx.effects.replicate(&[b"XTRIM", key, b"MAXLEN", b"=", digits.format(len).as_bytes()]);
     }

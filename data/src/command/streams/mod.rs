@@ -104,6 +104,10 @@ fn reply_id(reply: &mut Reply<'_>, id: StreamId) {
 
 fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     reply.array(2);
+    reply_id_and_fields(reply, entry);
+}
+
+fn reply_id_and_fields(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     reply_id(reply, entry.id);
     reply.array(2 * entry.len);
     for (field, value) in entry.fields() {

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::claims::Taker;
-use super::{id, no_group, reply_entries, reply_entry, reply_id, stream_and_group};
+use super::{
+    id, no_group, reply_entries, reply_entry, reply_id, reply_id_and_fields, since, stream_and_group,
+};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Wait};
 use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::{Past, StreamId};
-use crate::resp::Protocol;
+use crate::keyspace::value::stream::{Entry, Group, Past, StreamId};
+use crate::resp::{Protocol, Reply};
 
 /// The arguments of both commands.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +22,8 @@ struct Request<'a> {
     reader: Option<(&'a [u8], &'a [u8])>,
     /// Delivered entries count as acknowledged at once.
     no_ack: bool,
+    /// `CLAIM`: entries that have been pending for this many milliseconds come before new ones.
+    claim: Option<u64>,
     keys: &'a [&'a [u8]],
     /// For each key, the ID after which to begin.
     from: &'a [&'a [u8]],
@@ -43,6 +47,7 @@ impl<'a> Request<'a> {
             count: usize::MAX,
             reader: None,
             no_ack: false,
+            claim: None,
             keys: &[],
             from: &[],
             from_at: 0,
@@ -64,9 +69,10 @@ impl<'a> Request<'a> {
                     usize::try_from(args.integer(index)?).ok().filter(|n| *n > 0).unwrap_or(usize::MAX);
             } else if args.is(index, "STREAMS") && more > 0 {
                 if !more.is_multiple_of(2) {
-                    return Err(CommandError::text(
-                        "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
-                    ));
+                    let (name, id) = if groups { ("xreadgroup", '>') } else { ("xread", '$') };
+                    return Err(CommandError::text(format!(
+                        "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{id}' must be specified."
+                    )));
                 }
                 (request.keys, request.from) = args.from(index + 1).split_at(more / 2);
                 request.from_at = index + 1 + more / 2;
@@ -75,6 +81,10 @@ impl<'a> Request<'a> {
                 only("GROUP")?;
                 request.reader = Some((args.at(index + 1), args.at(index + 2)));
                 index += 2;
+            } else if args.is(index, "CLAIM") && more > 0 {
+                only("CLAIM")?;
+                index += 1;
+                request.claim = Some(least_idle(args, index)?);
             } else if args.is(index, "NOACK") {
                 only("NOACK")?;
                 request.no_ack = true;
@@ -113,10 +123,11 @@ impl<'a> Request<'a> {
         }
         match (from, self.reader) {
             (b"$" | b"+", None) => Ok(From::Entry(last.unwrap_or_default())),
-            (b"$", Some(_)) => Err(CommandError::text(
-                "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
-                 specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
-            )),
+            ([sign @ (b'$' | b'+')], Some(_)) => Err(CommandError::text(format!(
+                "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+                 specifying a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty result set.",
+                char::from(*sign)
+            ))),
             (b">", Some(_)) => Ok(From::New),
             (b">", None) => Err(CommandError::text(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -132,6 +143,36 @@ fn block(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
     u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))
 }
 
+fn least_idle(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
+    let error = || CommandError::text("ERR min-idle-time is not an integer or out of range");
+    let millis = args.integer(index).map_err(|_| error())?;
+    u64::try_from(millis).map_err(|_| CommandError::text("ERR min-idle-time must be a positive integer"))
+}
+
+/// A pending entry that `CLAIM` takes: when it was delivered, its ID, and how often it was delivered.
+type Claim = (u64, StreamId, u64);
+
+/// Up to `most` entries that have been pending for `least` milliseconds, those that have waited longest first.
+fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> Vec<Claim> {
+    let idle =
+        group.pending().iter().filter(|(_, pending)| now.saturating_sub(pending.delivered_at) >= least);
+    let mut idle: Vec<Claim> =
+        idle.map(|(id, pending)| (pending.delivered_at, *id, pending.deliveries)).collect();
+    idle.sort_unstable();
+    idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(most).collect()
+}
+
+/// After how many milliseconds a group may have an entry that has been pending for `least`.
+fn next_claim(group: &Group, least: u64, now: u64) -> u64 {
+    /// An entry that another consumer gets meanwhile is looked for no more often than this.
+    const SHORTEST_ROUND: u64 = 100;
+    let times = group
+        .pending()
+        .values()
+        .map(|pending| pending.delivered_at.saturating_add(least).saturating_sub(now));
+    times.filter(|left| *left > 0).fold(least.max(SHORTEST_ROUND), u64::min)
+}
+
 /// `XREAD [COUNT count] [BLOCK ms] STREAMS key ... id ...`
 pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let request = Request::parse(args, false)?;
@@ -143,7 +184,7 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         found.extend(top.filter(|top| *top > from).and(from.next()).map(|from| (*key, from)));
     }
     if found.is_empty() {
-        return wait(ctx, args, &request, &starts);
+        return wait(ctx, args, &request, &starts, None);
     }
     begin(ctx, found.len());
     for (key, from) in found {
@@ -155,11 +196,11 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [CLAIM ms] [NOACK] STREAMS key ... id ...`
 pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let request = Request::parse(args, true)?;
     let starts = request.starts(ctx)?;
-    let mut found = Vec::new();
+    let (mut found, mut retry_ms, now) = (Vec::new(), None, ctx.now);
     for (key, from) in request.keys.iter().zip(&starts) {
         let Some(taker) = request.taker(key) else { continue };
         taker.see(ctx, false)?;
@@ -167,12 +208,15 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             continue;
         };
         let is_new = || stream.top().is_some_and(|top| top > group.last);
-        if *from != From::New || is_new() {
+        let has_claims = |least| !claims(stream, group, least, now, 1).is_empty();
+        if *from != From::New || is_new() || request.claim.is_some_and(has_claims) {
             found.push((taker, *from));
+        } else if let (Some(least), Some(_)) = (request.claim, request.block) {
+            retry_ms = Some(next_claim(group, least, now).min(retry_ms.unwrap_or(u64::MAX)));
         }
     }
     if found.is_empty() {
-        return wait(ctx, args, &request, &starts);
+        return wait(ctx, args, &request, &starts, retry_ms);
     }
     begin(ctx, found.len());
     for (taker, from) in found {
@@ -185,22 +229,45 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Delivers entries that no consumer has received yet.
+/// Replies with an entry under `CLAIM`: also how long it was pending, and how often it was delivered before.
+fn reply_claimed(reply: &mut Reply<'_>, entry: &Entry<'_>, idle: i64, deliveries: u64) {
+    reply.array(4);
+    reply_id_and_fields(reply, entry);
+    reply.integer(idle);
+    reply.integer(i64::try_from(deliveries).unwrap_or(i64::MAX));
+}
+
+/// Delivers entries that no consumer has received yet, after those that `CLAIM` takes.
 fn deliver(ctx: &mut Ctx<'_>, taker: Taker<'_>, request: &Request<'_>) -> CommandResult {
     let (at, now) = (ctx.at(), ctx.now);
     let Some(stream) = ctx.keyspace.read::<Stream>(at, taker.key)? else { return Ok(()) };
     let Some(group) = stream.group(taker.group) else { return Ok(()) };
     let (mut last, mut read) = (group.last, group.read);
     let from = last.next().unwrap_or(StreamId::MAX);
-    let entries: Vec<_> = stream.entries(from, StreamId::MAX).take(request.count).collect();
-    ctx.reply.array(entries.len());
+    let claimed =
+        request.claim.map(|least| claims(stream, group, least, now, request.count)).unwrap_or_default();
+    let entries: Vec<_> = stream.entries(from, StreamId::MAX).take(request.count - claimed.len()).collect();
+    ctx.reply.array(claimed.len() + entries.len());
+    for (delivered_at, id, deliveries) in &claimed {
+        if let Some(entry) = stream.get(*id) {
+            reply_claimed(&mut ctx.reply, &entry, since(now, *delivered_at), *deliveries);
+        }
+    }
     for entry in &entries {
-        reply_entry(&mut ctx.reply, entry);
+        match request.claim {
+            Some(_) => reply_claimed(&mut ctx.reply, entry, 0, 0),
+            None => reply_entry(&mut ctx.reply, entry),
+        }
         read = stream.read_after(read, last, entry.id);
         last = entry.id;
     }
     let taken: Vec<_> = entries.iter().map(|entry| (entry.id, 1)).collect();
-    taker.see(ctx, true)?;
+    taker.see(ctx, !request.no_ack || !claimed.is_empty())?;
+    if !claimed.is_empty() {
+        let claimed: Vec<_> =
+            claimed.iter().map(|(_, id, deliveries)| (*id, deliveries.saturating_add(1))).collect();
+        taker.take(ctx, now, &claimed)?;
+    }
     taker.change(ctx, |group| (group.last, group.read) = (last, read))?;
     if !request.no_ack {
         taker.take(ctx, now, &taken)?;
@@ -232,7 +299,6 @@ fn show_pending(ctx: &mut Ctx<'_>, taker: Taker<'_>, from: StreamId, count: usiz
         }
     }
     if !taken.is_empty() {
-        taker.see(ctx, true)?;
         taker.take(ctx, now, &taken)?;
     }
     Ok(())
@@ -264,7 +330,13 @@ fn past(from: From, group: Option<&Arc<[u8]>>) -> Past {
 
 /// Called when there are no entries. If the client wants to wait, the command runs again later. It then begins at the
 /// same entries, so `$` keeps its present meaning.
-fn wait(ctx: &mut Ctx<'_>, args: Args<'_>, request: &Request<'_>, starts: &[From]) -> CommandResult {
+fn wait(
+    ctx: &mut Ctx<'_>,
+    args: Args<'_>,
+    request: &Request<'_>,
+    starts: &[From],
+    retry_ms: Option<u64>,
+) -> CommandResult {
     ctx.reply.nil_array();
     let Some(timeout_ms) = request.block else { return Ok(()) };
     let mut instead: Vec<Box<[u8]>> = args.all().iter().map(|arg| Box::from(*arg)).collect();
@@ -280,6 +352,7 @@ fn wait(ctx: &mut Ctx<'_>, args: Args<'_>, request: &Request<'_>, starts: &[From
         timeout_ms,
         args: Some(instead),
         past: starts.iter().map(|from| past(*from, group.as_ref())).collect(),
+        retry_ms,
     });
     Ok(())
 }

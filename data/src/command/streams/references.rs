@@ -1,5 +1,5 @@
-//! Deleting entries with regard to the groups that still refer to them: XDELEX and XACKDEL. They are replicated as XACK
-//! and XDEL, because only Redis from 8.2 on knows them.
+//! Deleting entries with regard to the groups that still refer to them: XDELEX, XACKDEL, and trimming. They are replicated as
+//! XACK, XDEL and XTRIM, because only Redis from 8.2 on knows them.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::ids;
 use crate::command::data::counted;
 use crate::command::{Args, CommandError, CommandResult, Ctx};
 use crate::keyspace::value::Stream;
-use crate::keyspace::value::stream::StreamId;
+use crate::keyspace::value::stream::{StreamId, Trim};
 
 /// The replies for one ID.
 const MISSING: i64 = -1;
@@ -16,7 +16,7 @@ const STILL_NEEDED: i64 = 2;
 
 /// What happens to an entry that groups refer to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Policy {
+pub(super) enum Policy {
     /// `KEEPREF`: it is deleted, and stays pending.
     #[default]
     Keep,
@@ -26,14 +26,20 @@ enum Policy {
     Wait,
 }
 
+impl Policy {
+    /// The policy that the argument at `index` names.
+    pub(super) fn at(args: Args<'_>, index: usize) -> Option<Self> {
+        let words = [("KEEPREF", Self::Keep), ("DELREF", Self::Drop), ("ACKED", Self::Wait)];
+        words.into_iter().find(|(word, _)| args.is(index, word)).map(|(_, policy)| policy)
+    }
+}
+
 /// Reads `[KEEPREF | DELREF | ACKED] IDS count id ...` from `index` on, in any order.
 fn parse(args: Args<'_>, mut index: usize) -> Result<(Policy, Vec<StreamId>), CommandError> {
     let (mut policy, mut texts) = (None, None);
     while index < args.len() {
         match args.at(index).to_ascii_lowercase().as_slice() {
-            b"keepref" if policy.is_none() => policy = Some(Policy::Keep),
-            b"delref" if policy.is_none() => policy = Some(Policy::Drop),
-            b"acked" if policy.is_none() => policy = Some(Policy::Wait),
+            _ if policy.is_none() && Policy::at(args, index).is_some() => policy = Policy::at(args, index),
             b"ids" if index + 1 < args.len() => {
                 let count = counted(args, index + 1, "Number of IDs must be a positive integer")?;
                 let too_few =
@@ -50,10 +56,12 @@ fn parse(args: Args<'_>, mut index: usize) -> Result<(Policy, Vec<StreamId>), Co
 
 /// What a command has changed in a stream.
 #[derive(Debug, Default)]
-struct Done {
+pub(super) struct Done {
     /// The entries that are no longer pending, by group.
     settled: BTreeMap<Vec<u8>, Vec<StreamId>>,
     deleted: Vec<StreamId>,
+    /// How many of the oldest entries were trimmed, and how many entries that left.
+    trimmed: (usize, usize),
 }
 
 impl Done {
@@ -66,6 +74,60 @@ impl Done {
         was_pending
     }
 
+    fn settle_everywhere(&mut self, stream: &mut Stream, id: StreamId) {
+        let holders = stream.groups().filter(|(_, group)| group.pending().contains_key(&id));
+        let holders: Vec<Vec<u8>> = holders.map(|(name, _)| name.to_vec()).collect();
+        holders.iter().for_each(|name| _ = self.settle(stream, name, id));
+    }
+
+    /// Trims a stream under `DELREF` or `ACKED`. `most` limits the number of entries, unless it is 0.
+    pub(super) fn trim(stream: &mut Stream, policy: Policy, trim: Trim, most: usize) -> Self {
+        let readers = || stream.groups().map(|(_, group)| group).filter(|_| policy == Policy::Wait);
+        let until = readers().map(|group| group.last).min().unwrap_or(StreamId::MAX);
+        let ids =
+            stream.surplus(trim, most, until, |id| readers().any(|group| group.pending().contains_key(&id)));
+        let entries = stream.entries(StreamId::MIN, StreamId::MAX);
+        let oldest = ids.iter().zip(entries).take_while(|(id, entry)| **id == entry.id).count();
+        let mut done = Self { trimmed: (oldest, stream.len() - oldest), ..Self::default() };
+        ids.iter().for_each(|id| done.settle_everywhere(stream, *id));
+        stream.trim(Trim::Len(done.trimmed.1), false, 0);
+        // Entries behind one that stays leave a gap, as if XDEL had deleted them.
+        done.deleted = ids.into_iter().skip(oldest).filter(|id| stream.delete(*id)).collect();
+        done
+    }
+
+    /// How many entries are gone.
+    pub(super) fn removed(&self) -> usize {
+        self.trimmed.0 + self.deleted.len()
+    }
+
+    /// Replicates all changes.
+    pub(super) fn replicate(&self, ctx: &mut Ctx<'_>, key: &[u8]) {
+        /// The most IDs in one command.
+        const AT_ONCE: usize = 100_000;
+        if let (count @ 1.., len) = self.trimmed {
+            ctx.effects.changed(count);
+            ctx.effects.replicate(&[
+                b"XTRIM",
+                key,
+                b"MAXLEN",
+                b"=",
+                itoa::Buffer::new().format(len).as_bytes(),
+            ]);
+        }
+        let mut replicate = |head: &[&[u8]], ids: &[StreamId]| {
+            ctx.effects.changed(ids.len());
+            for some in ids.chunks(AT_ONCE) {
+                let texts: Vec<_> = some.iter().map(|id| id.text()).collect();
+                ctx.effects.replicate(
+                    &head.iter().copied().chain(texts.iter().map(|text| &**text)).collect::<Vec<_>>(),
+                );
+            }
+        };
+        self.settled.iter().for_each(|(group, ids)| replicate(&[b"XACK", key, group], ids));
+        replicate(&[b"XDEL", key], &self.deleted);
+    }
+
     /// Deletes an entry if the policy allows it. Returns the reply.
     fn delete(&mut self, stream: &mut Stream, policy: Policy, id: StreamId) -> i64 {
         if policy == Policy::Wait
@@ -74,9 +136,7 @@ impl Done {
             return STILL_NEEDED;
         }
         if policy == Policy::Drop {
-            let holders = stream.groups().filter(|(_, group)| group.pending().contains_key(&id));
-            let holders: Vec<Vec<u8>> = holders.map(|(name, _)| name.to_vec()).collect();
-            holders.iter().for_each(|name| _ = self.settle(stream, name, id));
+            self.settle_everywhere(stream, id);
         }
         let existed = stream.delete(id);
         self.deleted.extend(existed.then_some(id));
@@ -100,16 +160,7 @@ fn run(
         .unwrap_or_else(|| vec![MISSING; ids.len()])
         .into_iter()
         .for_each(|outcome| ctx.reply.integer(outcome));
-    let mut replicate = |head: &[&[u8]], ids: &[StreamId]| {
-        let texts: Vec<_> = ids.iter().map(|id| id.text()).collect();
-        ctx.effects.changed(ids.len());
-        ctx.effects
-            .replicate(&head.iter().copied().chain(texts.iter().map(|text| &**text)).collect::<Vec<_>>());
-    };
-    done.settled.iter().for_each(|(group, ids)| replicate(&[b"XACK", key, group], ids));
-    if !done.deleted.is_empty() {
-        replicate(&[b"XDEL", key], &done.deleted);
-    }
+    done.replicate(ctx, key);
     Ok(())
 }
 

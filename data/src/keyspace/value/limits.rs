@@ -120,7 +120,7 @@ impl Limits {
             -4 => (usize::MAX, 32 * KB),
             -3 => (usize::MAX, 16 * KB),
             -2 => (usize::MAX, 8 * KB),
-            count => (usize::try_from(count).unwrap_or(usize::MAX), 8 * KB),
+            count => (usize::try_from(count.max(1)).unwrap_or(usize::MAX), 8 * KB),
         }
     }
 }

@@ -139,6 +139,8 @@ pub struct Client {
     pub no_evict: bool,
     /// `CLIENT NO-TOUCH`: reads do not change the record of use of keys.
     pub no_touch: bool,
+    /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
+    pub import_source: bool,
     /// `CLIENT REPLY`: which replies the client gets.
     pub replies: Replies,
     /// Longer replies are cut off. Scripts set this, because their memory is limited.
@@ -225,6 +227,7 @@ impl Client {
             plain: Vec::new(),
             no_evict: false,
             no_touch: false,
+            import_source: false,
             replies: Replies::Sent,
             most_reply: usize::MAX,
             slowness: Slowness::default(),

@@ -142,6 +142,9 @@ impl Server {
         let result = match spec.handler {
             Handler::Data(handler) => {
                 self.set_expiry_mode();
+                if self.keyspace.tuning().imports {
+                    self.adapt_expiry(key, spec);
+                }
                 let untouched =
                     spec.name != "touch" && self.clients.get(key).is_some_and(|client| client.no_touch);
                 self.keyspace.set_untouched(untouched);
@@ -151,6 +154,9 @@ impl Server {
                     self.stats.lookups.add(before, self.keyspace.lookups());
                 }
                 self.keyspace.set_untouched(false);
+                if self.keyspace.expiry_mode() == ExpiryMode::Hide && spec.flags.contains(Flags::WRITE) {
+                    self.note_local_write(key, spec, args);
+                }
                 result.map(|wait| {
                     if let Some(wait) = wait {
                         self.wait_for_keys(key, (spec, handler), args, *wait);

@@ -2,7 +2,7 @@
 
 use crate::command::events::Events;
 use crate::command::{Args, CommandSpec, Ctx, DataHandler, Handler, Settings, table};
-use crate::keyspace::ExpiryMode;
+use crate::keyspace::{ExpiryMode, Lapse};
 use crate::names;
 use crate::resp::{Protocol, Reply, encode};
 use crate::server::{ClientKey, Scope, Server};
@@ -54,8 +54,14 @@ impl Server {
         for lapsed in self.keyspace.take_lapsed() {
             self.stats.expired_fields += lapsed.fields.len() as u64;
             self.stats.dirty += lapsed.fields.len() as u64;
-            self.replicate(lapsed.db, &lapsed.command());
+            if lapsed.how != Lapse::Overwritten {
+                self.replicate(lapsed.db, &lapsed.command());
+            }
             if self.tells_events() {
+                if lapsed.how == Lapse::SetInPast {
+                    self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hset"), by);
+                    self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hexpire"), by);
+                }
                 // Redis counts this event among those of hashes, Valkey mostly among those of expiry.
                 let class =
                     if self.tunables.events.contains(Events::HASH) { Events::HASH } else { Events::EXPIRED };

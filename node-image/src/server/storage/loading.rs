@@ -168,6 +168,7 @@ impl Server {
             Step::Base(loaded) => {
                 self.keyspace = loaded.keyspace;
                 self.keyspace.set_dialect(self.tunables.dialect);
+                self.keyspace.tune(self.tunables.data);
                 self.take_libraries(&loaded.aux.functions);
                 Ok(())
             }

@@ -3,7 +3,9 @@
 
 mod eviction;
 mod expiry;
+mod import;
 pub(super) mod loading;
+mod local_keys;
 pub mod persistence;
 mod slack;
 
@@ -26,6 +28,7 @@ pub(crate) struct Storage {
     restored_db: usize,
     eviction: eviction::Eviction,
     expiry: expiry::Pace,
+    local_keys: local_keys::LocalKeys,
     /// Memory that the process holds but does not use.
     slack: Slack,
     next_slack: Instant,
@@ -40,6 +43,7 @@ impl Storage {
             restored_db: 0,
             eviction: eviction::Eviction::default(),
             expiry: expiry::Pace::default(),
+            local_keys: local_keys::LocalKeys::default(),
             slack: Slack::default(),
             next_slack: clock.instant,
             shortage: slack::Shortage::default(),

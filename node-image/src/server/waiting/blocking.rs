@@ -11,7 +11,7 @@ use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait
 use crate::keyspace::{At, ValueRef};
 use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
-use crate::server::{Blocked, Client, ClientKey, Server};
+use crate::server::{Blocked, Client, ClientKey, Clock, Server};
 
 /// The memory of an entry in a queue, besides the bytes of names and arguments.
 const ENTRY_OVERHEAD: usize = 128;
@@ -33,6 +33,8 @@ pub struct Waiting {
     wait: Wait,
     /// When the wait ends; `None` for never.
     deadline: Option<Instant>,
+    /// When the wait ends or the command runs again, whichever comes first.
+    alarm: Option<Instant>,
 }
 
 impl Waiting {
@@ -148,17 +150,17 @@ impl Server {
             }
             self.keyspace.wait_for(db, name);
         }
-        self.waits.queues.deadlines.extend(deadline.map(|deadline| (deadline, key)));
         let args = wait.args.take().unwrap_or_else(|| args.all().iter().map(|arg| (*arg).into()).collect());
         client.blocked = Some(Blocked::Keys);
-        client.session.get_or_insert_default().waiting =
-            Some(Waiting { serial, spec, handler, args, db, wait, deadline });
+        self.wait_on(key, Waiting { serial, spec, handler, args, db, wait, deadline, alarm: None });
     }
 
     /// Runs the commands that wait for keys which were written.
     #[inline]
     pub(in crate::server) fn serve_waiting(&mut self) {
         while self.keyspace.has_arrivals() {
+            // A key may have expired during the transaction or the script that wrote it.
+            self.clock = Clock::now();
             for arrival in self.keyspace.take_arrivals() {
                 self.serve_key(&arrival);
             }
@@ -205,13 +207,17 @@ impl Server {
                     self.invalidate_changed(None);
                 }
                 self.set_expiry_mode();
+                self.adapt_expiry(key, waiting.spec);
                 self.run_data(key, args, waiting.handler)
             }
             Verdict::Refuse(error) | Verdict::Redirect(error) => Err(error),
             Verdict::Hold | Verdict::Queue => return self.wait_on(key, waiting),
         };
         match result {
-            Ok(Some(_)) => return self.wait_on(key, waiting),
+            Ok(Some(again)) => {
+                let wait = Wait { retry_ms: again.retry_ms, ..waiting.wait };
+                return self.wait_on(key, Waiting { wait, ..waiting });
+            }
             Ok(None) => {}
             Err(error) => {
                 self.refuse(key, &error);
@@ -234,8 +240,15 @@ impl Server {
         self.check_node(client, (flags, flags), std::iter::once((waiting.spec, args)))
     }
 
-    fn wait_on(&mut self, key: ClientKey, waiting: Waiting) {
+    fn wait_on(&mut self, key: ClientKey, mut waiting: Waiting) {
+        let retry =
+            waiting.wait.retry_ms.and_then(|ms| self.clock.instant.checked_add(Duration::from_millis(ms)));
+        let alarm = retry.into_iter().chain(waiting.deadline).min();
+        if let Some(before) = std::mem::replace(&mut waiting.alarm, alarm) {
+            self.waits.queues.deadlines.remove(&(before, key));
+        }
         if let Some(client) = self.clients.get_mut(key) {
+            self.waits.queues.deadlines.extend(alarm.map(|alarm| (alarm, key)));
             client.session.get_or_insert_default().waiting = Some(waiting);
         }
     }
@@ -252,8 +265,8 @@ impl Server {
                 }
             }
         }
-        if let Some(deadline) = waiting.deadline {
-            self.waits.queues.deadlines.remove(&(deadline, key));
+        if let Some(alarm) = waiting.alarm {
+            self.waits.queues.deadlines.remove(&(alarm, key));
         }
         self.tidy_session(key);
     }
@@ -267,13 +280,19 @@ impl Server {
         true
     }
 
-    /// Ends the waits whose time is over, with an empty reply.
+    /// Ends the waits whose time is over, with an empty reply, and runs the commands that have asked to be retried.
     pub(in crate::server) fn end_late_waits(&mut self) {
         while let Some((deadline, key)) = self.waits.queues.deadlines.first().copied()
             && deadline <= self.clock.instant
         {
             self.waits.queues.deadlines.pop_first();
-            self.answer_nothing(key);
+            let client = self.clients.get_mut(key).filter(|client| !client.doomed && !client.hung_up);
+            let waiting =
+                client.and_then(|client| client.session.as_mut()).map(|session| &mut session.waiting);
+            match waiting.and_then(|waiting| waiting.take_if(|waiting| waiting.deadline != Some(deadline))) {
+                Some(waiting) => self.run_again(key, waiting, b""),
+                None => _ = self.answer_nothing(key),
+            }
         }
     }
 

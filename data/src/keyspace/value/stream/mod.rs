@@ -283,6 +283,40 @@ impl Stream {
         before - self.len()
     }
 
+    /// The entries that [`Stream::trim`] would delete one by one, without those that `stays` names. Later ones take
+    /// their place if the stream is too long. No entry after `until` is among them.
+    #[must_use]
+    pub fn surplus(
+        &self,
+        trim: Trim,
+        most: usize,
+        until: StreamId,
+        stays: impl Fn(StreamId) -> bool,
+    ) -> Vec<StreamId> {
+        let mut ids = Vec::new();
+        for (own, node) in self.nodes().take_while(|(own, _)| *own <= until) {
+            let len = self.len() - ids.len();
+            if most > 0 && ids.len() + node.live() > most {
+                break;
+            }
+            let free = node.entries(own).map(|entry| entry.id).filter(|id| *id <= until && !stays(*id));
+            let is_last = match trim {
+                Trim::Len(wanted) => {
+                    ids.extend(free.take(len.saturating_sub(wanted)));
+                    len - node.live() < wanted || self.len() - ids.len() <= wanted
+                }
+                Trim::From(first) => {
+                    ids.extend(free.take_while(|id| *id < first));
+                    node.last(own).is_some_and(|last| last >= first)
+                }
+            };
+            if is_last {
+                break;
+            }
+        }
+        ids
+    }
+
     /// Whether an entry from `id` on may have been deleted individually.
     fn has_gaps_from(&self, id: StreamId) -> bool {
         let Marks { len, deleted, .. } = self.0.marks;

@@ -1,0 +1,108 @@
+//! Where the replies of other servers are known to differ. docs/compatibility.md lists the rows for Valkey.
+
+use kv_node::resp::parse_i64;
+
+use Kind::{Redis7, Redis8, Valkey};
+
+use super::reply::Reply;
+
+/// The servers whose replies differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Redis 7.0, as Debian has it.
+    Redis7,
+    /// Redis 8.4 or later.
+    Redis8,
+    /// Valkey 9.1 or later.
+    Valkey,
+}
+
+/// The server, how the names of the commands begin, a word that the command has, how the server's reply begins, and how
+/// ours does.
+const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
+    // An empty text is the number 0 for Redis, and no number for Valkey.
+    (Valkey, "SORT", "", "-ERR One or more scores can't be converted", ""),
+    // Valkey finds no last entry if the newest ID is that of none.
+    (Valkey, "XREAD", "+", "*-1", "*["),
+    (Valkey, "XREAD", "+", "_", "%["),
+    (Redis7, "GEO", "", "-ERR could not decode requested zset member", "-ERR member "),
+    (Redis7, "GEO", "", "-ERR exactly one of BYRADIUS and BYBOX", "-ERR exactly one of BYRADIUS, BYBOX and"),
+    (Redis7, "XREAD", "", "-ERR Unbalanced XREAD list", "-ERR Unbalanced 'xread"),
+    // Valkey, and so the node, refuses these arguments before it looks for keys.
+    (Redis7, "GETEX", "", "", "-ERR invalid expire time"),
+    (Redis7, "GETEX", "", "", "-ERR value is not an integer"),
+    (Redis7, "SCAN", "TYPE", "", "-ERR unknown type name"),
+    (Redis7, "", "", "", "-ERR invalid cursor"),
+    (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
+    (Redis8, "", "", "", "-ERR invalid cursor"),
+    // It has more fields, and does not record the gaps that trimming with ACKED leaves.
+    (Redis8, "XINFO", "STREAM", "", ""),
+];
+
+/// Whether two different replies are in the table.
+pub fn is_listed(server: Kind, command: &[Vec<u8>], theirs: &Reply, ours: &Reply) -> bool {
+    let (theirs, ours) = (format!("{theirs:?}"), format!("{ours:?}"));
+    let has = |word: &str| word.is_empty() || command.iter().any(|arg| arg == word.as_bytes());
+    // The texts of errors are those of Valkey, and so is the order in which arguments are checked.
+    (server == Redis8 && theirs.starts_with('-') && ours.starts_with('-'))
+        || REPLIES.iter().any(|&(kind, name, word, their_start, our_start)| {
+            let is_meant = kind == server && command[0].starts_with(name.as_bytes()) && has(word);
+            is_meant && theirs.starts_with(their_start) && ours.starts_with(our_start)
+        })
+}
+
+/// Whether the server has the options of the templates with this mark.
+pub fn has_options(server: Kind, mark: &str) -> bool {
+    matches!(
+        (mark, server),
+        ("", _) | ("@newer", Redis8 | Valkey) | ("@redis8", Redis8) | ("@valkey", Valkey)
+    )
+}
+
+/// Whether a command is not sent, because its result is known to differ.
+pub fn is_left_out(server: Kind, name: &str, command: &[Vec<u8>]) -> bool {
+    expires_soon(name, command)
+        || if server == Redis7 { has_changed_since_7(name, command) } else { is_misread(name, command) }
+}
+
+/// Whether newer servers read the arguments in a way that nobody means.
+fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
+    match name {
+        // They take a key with this name for the option.
+        "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
+        // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
+        _ if name.starts_with('Z') && name.contains("RANGE") => {
+            command.windows(2).any(|pair| pair[0] == b"LIMIT" && pair[1].starts_with(b"-"))
+        }
+        _ => false,
+    }
+}
+
+fn has_changed_since_7(name: &str, command: &[Vec<u8>]) -> bool {
+    match name {
+        // Has WITHSCORE now.
+        "ZRANK" | "ZREVRANK" => command.len() > 3,
+        // Refuse this as a rank or a count now.
+        "LPOS" | "LREM" => command.iter().any(|arg| *arg == i64::MIN.to_string().as_bytes()),
+        // Redis 7.0 looks for the key first, and wants an end.
+        "BITCOUNT" | "BITPOS" => {
+            let is_unit = |arg: &Vec<u8>| [&b"BYTE"[..], b"BIT"].contains(&&**arg);
+            let numbers = if name == "BITCOUNT" { 2 } else { 3 };
+            let rest = command.get(2..).unwrap_or_default();
+            let fits = rest.len() <= numbers + 1
+                && rest.iter().take(numbers).all(|arg| parse_i64(arg).is_some())
+                && rest.iter().skip(numbers).all(is_unit);
+            (name == "BITCOUNT" && command.len() == 3) || !fits
+        }
+        _ => false,
+    }
+}
+
+/// Whether a key expires while the test runs: each server then says for itself when it is gone.
+fn expires_soon(name: &str, command: &[Vec<u8>]) -> bool {
+    let comes_third = ["EXPIRE", "PEXPIRE", "HEXPIRE", "HPEXPIRE", "SETEX", "PSETEX"].contains(&name);
+    command.windows(2).enumerate().any(|(index, pair)| {
+        let is_time = if comes_third { index == 1 } else { [&b"EX"[..], b"PX"].contains(&&*pair[0]) };
+        is_time && parse_i64(&pair[1]).is_some_and(|time| (1..10_000).contains(&time))
+    })
+}
