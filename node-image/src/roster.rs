@@ -8,6 +8,8 @@
 //! Source: the Redis Cluster specification, "Hash slots configuration propagation" and "Configuration epoch
 //! collisions".
 
+mod offers;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -16,6 +18,8 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
 use kv_core::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
+
+pub use offers::{Answer, Giving, Offer, Taking};
 
 /// The most nodes in a roster.
 pub const MOST_NODES: usize = 1000;
@@ -52,6 +56,12 @@ pub struct Card {
     pub port: u16,
     /// The port of the cluster bus, as `CLUSTER NODES` shows it. It is not used.
     pub bus_port: u16,
+    /// The slots that the node is giving to another master.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gives: Option<Offer>,
+    /// What the node has done about slots that other masters give to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub takes: Vec<Answer>,
 }
 
 /// A slot whose keys are being moved one by one.
@@ -160,11 +170,12 @@ impl Roster {
         owners
     }
 
-    /// The owner of a slot.
+    /// The owner of a slot. A master that has given the slot up counts until another one claims it.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<NodeId> {
         let claims = self.cards.iter().filter(|(_, card)| card.master.is_none() && card.slots.contains(slot));
-        claims.min_by_key(|(id, card)| (Reverse(card.epoch), **id)).map(|(id, _)| *id)
+        let owner = claims.min_by_key(|(id, card)| (Reverse(card.epoch), **id)).map(|(id, _)| *id);
+        owner.or_else(|| self.undecided().find(|(_, slots)| slots.contains(slot)).map(|(id, _)| id))
     }
 
     /// The slots that this node owns.
@@ -215,7 +226,9 @@ impl Roster {
         let master = self.own().master;
         let slots = self.owners().into_iter().find(|(id, _)| Some(*id) == master).map(|(_, slots)| slots);
         let epoch = Epoch(self.epoch().0 + 1);
+        let before = master.and_then(|id| self.cards.get(&id)).cloned().unwrap_or_default();
         self.amend(|own| {
+            own.inherit_moves(&before);
             (own.master, own.replaces, own.asks) = (None, master, None);
             (own.slots, own.epoch) = (slots.unwrap_or_default(), epoch);
         });
@@ -240,6 +253,7 @@ impl Roster {
         if self.forgotten.len() < MOST_NODES {
             self.forgotten.insert(node, now_ms.saturating_add(FORGOTTEN_MS));
         }
+        self.settle_offer();
     }
 
     /// Accepts a node that a user has introduced, even if it was forgotten before.
@@ -271,6 +285,7 @@ impl Roster {
             }
         }
         self.settle();
+        self.settle_offer();
         before.without(&self.owned())
     }
 
@@ -322,6 +337,10 @@ impl Roster {
     #[must_use]
     pub fn map(&self, is_down: impl Fn(NodeId) -> bool) -> ClusterMap {
         let mut owners: BTreeMap<NodeId, SlotSet> = self.owners().into_iter().collect();
+        for (id, slots) in self.undecided() {
+            let shown = owners.entry(id).or_default();
+            *shown = slots.clone().without(&self.claimed()).union(shown);
+        }
         // A replica whose master is unknown is shown as a shard of its own.
         let leads = |card: &Card| card.master.is_none_or(|master| !self.cards.contains_key(&master));
         let leaders = self.cards.iter().filter(|(_, card)| leads(card));

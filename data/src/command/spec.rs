@@ -49,6 +49,8 @@ bitflags! {
         /// The reply shows no data, so it never waits for other nodes. Only commands on the server may have this flag.
         /// The reply of a command on data always shows data, also when a script or `EXEC` runs it.
         const PLAIN = 1 << 18;
+        /// The argument in the place of a key only says which slot the command is for.
+        const NOT_KEY = 1 << 24;
     }
 }
 
@@ -286,6 +288,12 @@ impl<H: Copy + 'static> CommandSpec<H> {
     #[must_use]
     pub fn runs_script(&self) -> bool {
         self.group == Group::Scripting && self.keys != KeySpec::None
+    }
+
+    /// Whether the command names keys, as opposed to channels or cursors that only have a slot.
+    #[must_use]
+    pub fn has_keys(&self) -> bool {
+        self.keys != KeySpec::None && !self.flags.intersects(Flags::PUBSUB.union(Flags::NOT_KEY))
     }
 
     /// This command with other keys.

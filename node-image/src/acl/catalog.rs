@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use super::rule::Access;
+use crate::command::CommandSpec;
 use crate::command::introspect::{access, categories};
 use crate::command::table::{self, NODE, SENTINEL};
-use crate::command::{CommandSpec, Flags, KeySpec};
 
 /// The names of all categories.
 pub const CATEGORIES: [&str; 22] = [
@@ -35,28 +35,7 @@ pub const CATEGORIES: [&str; 22] = [
 ];
 
 /// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.
-const ELSEWHERE: &[&str] = &[
-    "client|import-source",
-    "cluster|cancelslotmigrations",
-    "cluster|flushslot",
-    "cluster|migrateslots",
-    "cluster|syncslots",
-    "clusterscan",
-    "lolwut",
-    "sentinel|config",
-    "sentinel|debug",
-    "sentinel|flushconfig",
-    "sentinel|get-primary-addr-by-name",
-    "sentinel|info-cache",
-    "sentinel|is-primary-down-by-addr",
-    "sentinel|monitor",
-    "sentinel|pending-scripts",
-    "sentinel|primaries",
-    "sentinel|primary",
-    "sentinel|remove",
-    "sentinel|set",
-    "sentinel|simulate-failure",
-];
+const ELSEWHERE: &[&str] = &["client|import-source", "lolwut"];
 
 /// Whether a command exists in Valkey, if not here.
 pub(super) fn is_elsewhere(name: &str) -> bool {
@@ -106,7 +85,7 @@ impl Facts {
         let keys = [of_keys.clone().next(), of_keys.last()].map(|text| read_access(text.unwrap_or_default()));
         let categories = Categories::of(spec);
         let mut of_data = ["keyspace", "read", "write"].into_iter().filter_map(Categories::named);
-        let has_keys = spec.keys != KeySpec::None && !spec.flags.contains(Flags::PUBSUB);
+        let has_keys = spec.has_keys();
         let uses_database = has_keys || of_data.any(|data| categories.intersect(data));
         Self { id, spec, parent, categories, keys, uses_database }
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::catalog::{CATALOG, Facts, read_access};
 use super::rule::Access;
 use crate::command::introspect::access;
-use crate::command::{Args, CommandSpec, Flags, KeySpec};
+use crate::command::{Args, CommandSpec, KeySpec};
 
 /// A request to decide on.
 #[derive(Clone, Copy, Debug)]
@@ -136,7 +136,7 @@ impl Needs {
         let &Request { spec, args, .. } = request;
         // Nodes without an operator talk by subcommands that are not described. Those are for whoever may join nodes.
         let facts = CATALOG.named(if spec.full_name == "cluster" { "cluster|meet" } else { spec.full_name });
-        let has_keys = spec.keys != KeySpec::None && !spec.flags.contains(Flags::PUBSUB);
+        let has_keys = spec.has_keys();
         let mut keys = Vec::new();
         if let Some(facts) = facts.filter(|_| has_keys) {
             let [first, others] = facts.keys;

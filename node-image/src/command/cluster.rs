@@ -5,7 +5,10 @@ use kv_core::shard::ShardConfig;
 use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 
 use super::cluster_view::{self as view, Node, nodes};
-use super::{Args, CommandError, CommandResult, Flags, Group, help, slot_migrations, slot_stats, topology};
+use super::{
+    Args, CommandError, CommandResult, Flags, Group, KeySpec, cluster_scan, help, slot_migrations,
+    slot_stats, topology,
+};
 use crate::server::{ClientKey, Server, ServerCommand, row};
 
 /// The part of the command table that is about the cluster.
@@ -28,6 +31,16 @@ pub const COMMANDS: &[ServerCommand] = &[
         "Signals that a cluster client is following an -ASK redirect.",
         asking,
     ),
+    row(
+        Group::Cluster,
+        "clusterscan",
+        -2,
+        Flags::READONLY.union(Flags::NOT_KEY),
+        "9.1.0",
+        "Iterates over the key names of all shards.",
+        cluster_scan::clusterscan,
+    )
+    .with_keys(KeySpec::FIRST),
 ];
 
 fn asking(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
@@ -40,7 +53,8 @@ fn asking(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-fn check_enabled(server: &Server) -> CommandResult {
+/// Refuses a command outside of a cluster.
+pub(super) fn check_enabled(server: &Server) -> CommandResult {
     if server.tunables.cluster_enabled {
         Ok(())
     } else {

@@ -9,9 +9,7 @@ use categories::categories;
 
 use super::glob::glob_match;
 use super::table::{self, Table};
-use super::{
-    Args, CommandError, CommandResult, CommandSpec, Flags, Group, KeySpec, help, may_run_in_scripts,
-};
+use super::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, help, may_run_in_scripts};
 use crate::resp::Reply;
 use crate::server::{Client, ClientKey, Server};
 
@@ -88,7 +86,7 @@ fn keys_of<'a>(table: &Table, args: Args<'a>) -> Result<(&'static CommandSpec, V
     let spec =
         spec.map(|spec| table::as_asked(spec, inner)).filter(|spec| !spec.flags.contains(Flags::CONTAINER));
     let spec = spec.ok_or(CommandError::text("ERR Invalid command specified"))?;
-    if spec.keys == KeySpec::None || spec.flags.contains(Flags::PUBSUB) {
+    if !spec.has_keys() {
         return Err(CommandError::text("ERR The command has no key arguments"));
     }
     if spec.check(inner).is_err() {

@@ -6,6 +6,7 @@ mod acl;
 pub(crate) mod admin;
 mod clients;
 mod cluster;
+mod cluster_scan;
 mod cluster_view;
 mod connection;
 mod control;

@@ -7,7 +7,7 @@ use kv_core::id::{Epoch, NodeId};
 use kv_core::slot::Slot;
 
 use super::cluster::slot_argument;
-use super::{Args, CommandError, CommandResult};
+use super::{Args, CommandError, CommandResult, slot_migrations};
 use crate::exchange::Letter;
 use crate::roster::{Open, Roster};
 use crate::server::{ClientKey, Server};
@@ -24,6 +24,8 @@ fn instead(name: &[u8]) -> Option<&'static str> {
         | b"setslot"
         | b"migrateslots"
         | b"cancelslotmigrations" => "slots move by themselves when spec.shards changes",
+        b"flushslot" => "delete the keys that CLUSTER GETKEYSINSLOT lists",
+        b"syncslots" => "spec.source takes over the data of another cluster",
         b"meet" | b"forget" | b"reset" => "nodes come and go with spec.shards and spec.replicasPerShard",
         b"replicate" => "who copies whom follows from spec.replicasPerShard and spec.replication",
         b"bumpepoch" | b"set-config-epoch" => "epochs are decided by the nodes of a shard",
@@ -43,8 +45,8 @@ pub(super) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
     }
     // These subcommands can change the parent of this node, and with it the history of the stream, or they have no
     // reply.
-    let alone =
-        [&b"kv-exchange"[..], b"kv-publish", b"replicate", b"reset", b"failover"].contains(&name.as_slice());
+    let alone = [&b"kv-exchange"[..], b"kv-export", b"kv-publish", b"replicate", b"reset", b"failover"]
+        .contains(&name.as_slice());
     if alone && server.is_executing(key) {
         return Some(Err(CommandError::text("ERR Command not allowed inside a transaction")));
     }
@@ -55,6 +57,7 @@ pub(super) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
         b"delslots",
         b"delslotsrange",
         b"flushslots",
+        b"migrateslots",
         b"reset",
     ];
     if moves.contains(&name.as_slice()) && server.replication.failover().is_some() {
@@ -66,9 +69,19 @@ pub(super) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
             return Some(Ok(())); // who sends these does not read
         }
         (b"kv-exchange", 4) => return Some(exchange(server, key, args)),
+        (b"kv-export", 3) => return Some(server.export_offer(key, args.at(2))),
+        (b"migrateslots", 4..) => slot_migrations::migrate(server, args),
+        (b"cancelslotmigrations", 2) => server.cancel_moves(),
+        (b"syncslots", _) => Err(CommandError::text(
+            "ERR Slots of a Valkey server cannot come this way: it has no cluster bus to this node. Use MIGRATE",
+        )),
+        (b"flushslot", 3 | 4) => flush_slot(server, args),
         (b"meet", 4 | 5) => meet(server, args),
         (b"forget", 3) => forget(server, args),
         (b"replicate", 3) => replicate(server, args),
+        (b"replicate", 4) if args.is(2, "no") && args.is(3, "one") => {
+            server.leave_master().map_err(|error| CommandError::text(format!("ERR {error}")))
+        }
         (b"reset", 2 | 3) => reset(server, args),
         (b"addslots", 3..) => change_slots(server, listed(args), true),
         (b"delslots", 3..) => change_slots(server, listed(args), false),
@@ -90,7 +103,7 @@ pub(super) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
 }
 
 /// The roster, which every node of a cluster without an operator has.
-fn roster(server: &Server) -> Result<&Roster, CommandError> {
+pub(super) fn roster(server: &Server) -> Result<&Roster, CommandError> {
     server.routing.roster().ok_or(CommandError::text("ERR This instance has cluster support disabled"))
 }
 
@@ -131,7 +144,7 @@ fn unknown(args: Args<'_>, index: usize) -> CommandError {
 }
 
 /// The id of the node that an argument names, if the node is known.
-fn node(server: &Server, args: Args<'_>, index: usize) -> Option<NodeId> {
+pub(super) fn node(server: &Server, args: Args<'_>, index: usize) -> Option<NodeId> {
     let id: NodeId = args.text(index).ok()?.parse().ok()?;
     server.routing.roster()?.cards().contains_key(&id).then_some(id)
 }
@@ -264,6 +277,22 @@ fn flush_slots(server: &mut Server) -> CommandResult {
     revise(server, |roster| roster.unassign(&own))
 }
 
+fn flush_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
+    let slot = slot_argument(args, 2)?;
+    let lazily = match args.len() {
+        3 => server.config.settings.bool("lazyfree-lazy-user-flush"),
+        _ if args.is(3, "async") => true,
+        _ if args.is(3, "sync") => false,
+        _ => return Err(CommandError::Syntax),
+    };
+    let arrives = roster(server)?.taking().is_some_and(|answer| answer.slots.contains(slot));
+    if arrives || server.ordered_slots().contains(slot) {
+        return Err(CommandError::text(format!("TRYAGAIN Slot {slot} is being migrated")));
+    }
+    server.flush_slot(slot, lazily);
+    Ok(())
+}
+
 fn set_epoch(server: &mut Server, args: Args<'_>) -> CommandResult {
     let epoch = args.integer(2)?;
     let invalid = |_| CommandError::text(format!("ERR Invalid config epoch specified: {epoch}"));
@@ -294,6 +323,22 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
     if own.master.is_some() {
         return Err(CommandError::text("ERR Please use SETSLOT only with masters."));
     }
+    if known.taking().is_some() {
+        return Err(CommandError::text("ERR Slot import in progress."));
+    }
+    if !server.ordered_slots().is_empty() {
+        return Err(CommandError::text("ERR Slot export in progress."));
+    }
+    // Valkey waits this long for its replicas. Here they learn of the change as all other nodes do.
+    let timeout_at = args.len().checked_sub(2).filter(|at| *at >= 4 && args.is(*at, "timeout"));
+    if let Some(at) = timeout_at {
+        let invalid = |_| CommandError::text("ERR timeout is not an integer or out of range");
+        if args.integer(at + 1).map_err(invalid)? < 0 {
+            return Err(CommandError::text("ERR timeout is negative"));
+        }
+    } else if args.len() > 4 && args.is(args.len() - 1, "timeout") {
+        return Err(CommandError::text("ERR Missing timeout value"));
+    }
     let slot = slot_argument(args, 2)?;
     let owns = known.owner(slot) == Some(me);
     let other = || {
@@ -307,7 +352,7 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
                 _ => Ok(id),
             })
     };
-    match (args.at(3).to_ascii_lowercase().as_slice(), args.len()) {
+    match (args.at(3).to_ascii_lowercase().as_slice(), timeout_at.unwrap_or(args.len())) {
         (b"migrating", 5) if !owns => {
             Err(CommandError::text(format!("ERR I'm not the owner of hash slot {slot}")))
         }

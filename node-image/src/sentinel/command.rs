@@ -33,19 +33,29 @@ const HELP: &[&str] = &[
     "SENTINEL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CKQUORUM <master-name>",
     "    Check if enough Sentinels answer to elect another master.",
-    "FAILOVER <master-name>",
+    "FAILOVER <master-name> [COORDINATED]",
     "    Have a replica take the place of the master.",
     "GET-MASTER-ADDR-BY-NAME <master-name>",
     "    Return the ip and port number of the master with that name.",
+    "GET-PRIMARY-ADDR-BY-NAME <master-name>",
+    "    The same as GET-MASTER-ADDR-BY-NAME.",
     "IS-MASTER-DOWN-BY-ADDR <ip> <port> <current-epoch> <runid>",
     "    Check if the master specified by ip:port is down from current Sentinel's",
     "    point of view.",
+    "IS-PRIMARY-DOWN-BY-ADDR <ip> <port> <current-epoch> <runid>",
+    "    The same as IS-MASTER-DOWN-BY-ADDR.",
     "MASTER <master-name>",
     "    Show the state and info of the specified master.",
     "MASTERS",
     "    Show a list of monitored masters and their state.",
     "MYID",
     "    Return the ID of the Sentinel instance.",
+    "PENDING-SCRIPTS",
+    "    Return an empty list: no scripts are run.",
+    "PRIMARIES",
+    "    The same as MASTERS.",
+    "PRIMARY <master-name>",
+    "    The same as MASTER.",
     "REPLICAS <master-name>",
     "    Show a list of replicas for this master and their state.",
     "RESET <pattern>",
@@ -78,7 +88,12 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.reply(key).bulk(id.as_bytes());
             Ok(())
         }
-        b"masters" => {
+        b"pending-scripts" => {
+            arity(2)?;
+            server.reply(key).array(0);
+            Ok(())
+        }
+        b"masters" | b"primaries" => {
             arity(2)?;
             answer(server, key, |view, reply| {
                 reply.array(usize::from(view.is_some()));
@@ -86,7 +101,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 Ok(())
             })
         }
-        b"get-master-addr-by-name" => {
+        b"get-master-addr-by-name" | b"get-primary-addr-by-name" => {
             arity(3)?;
             let (deposed, elsewhere) =
                 (server.is_deposed(), server.master_elsewhere(args.at(2), server.clients.side(key)));
@@ -103,7 +118,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 Ok(())
             })
         }
-        b"is-master-down-by-addr" => {
+        b"is-master-down-by-addr" | b"is-primary-down-by-addr" => {
             arity(6)?;
             is_master_down(server, key, args)
         }
@@ -112,7 +127,8 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reset(server, key, args)
         }
         b"failover" => {
-            arity(3)?;
+            // A master that runs always hands over, which is what COORDINATED asks for.
+            arity(if args.is(3, "coordinated") { 4 } else { 3 })?;
             if server.shard_view(Side::Internal, None).is_none_or(|view| view.name.as_bytes() != args.at(2)) {
                 return Err(CommandError::text("ERR No such master with that name"));
             }
@@ -120,7 +136,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.reply(key).ok();
             Ok(())
         }
-        b"master" | b"replicas" | b"slaves" | b"sentinels" | b"ckquorum" => {
+        b"master" | b"primary" | b"replicas" | b"slaves" | b"sentinels" | b"ckquorum" => {
             arity(3)?;
             answer(server, key, |view, reply| {
                 let named = view.filter(|view| view.name.as_bytes() == args.at(2));
@@ -129,7 +145,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             })
         }
         b"monitor" | b"remove" | b"set" | b"flushconfig" | b"simulate-failure" | b"config" | b"debug"
-        | b"info-cache" | b"pending-scripts" => Err(CommandError::text(
+        | b"info-cache" => Err(CommandError::text(
             "ERR not available: what this node watches is the shard that it belongs to, as its KvCluster has it",
         )),
         _ => Err(help::unknown(args)),
@@ -160,7 +176,7 @@ fn fields(reply: &mut Reply<'_>, fields: &[Field]) {
 /// Runs the subcommands that name a master.
 fn of_master(view: &View<'_>, subcommand: &[u8], reply: &mut Reply<'_>) -> CommandResult {
     match subcommand {
-        b"master" => fields(reply, &view.master_fields()),
+        b"master" | b"primary" => fields(reply, &view.master_fields()),
         b"replicas" | b"slaves" => {
             reply.array(view.replicas().count());
             view.replicas().for_each(|replica| fields(reply, &view.replica_fields(replica)));

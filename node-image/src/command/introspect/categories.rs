@@ -48,7 +48,10 @@ fn is_dangerous(spec: &CommandSpec) -> bool {
 fn by_subject(spec: &CommandSpec) -> &'static [&'static str] {
     match spec.name {
         "asking" | "command" | "readonly" | "readwrite" | "wait" | "waitaof" => return &["@connection"],
-        "dbsize" | "flushall" | "flushdb" | "restore-asking" | "swapdb" => return &["@keyspace"],
+        "clusterscan" | "dbsize" | "flushall" | "flushdb" | "restore-asking" | "swapdb" => {
+            return &["@keyspace"];
+        }
+        "cluster" if spec.flags.contains(Flags::WRITE) => return &["@keyspace"],
         "sort" | "sort_ro" => return &["@set", "@sortedset", "@list"],
         _ => {}
     }

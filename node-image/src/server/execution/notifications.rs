@@ -74,7 +74,7 @@ impl Server {
     ) {
         let wanted = self.tunables.events;
         // Keys that move with their slot have not changed.
-        let moves = || self.routing.is_managed() && self.is_of_another_shard(key_slot(key));
+        let moves = || self.tunables.cluster_enabled && self.is_passing(key_slot(key));
         if !wanted.contains(class) || moves() {
             return;
         }

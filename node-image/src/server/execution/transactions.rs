@@ -63,7 +63,7 @@ impl Session {
         self.watched.len()
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         let quiet = self.subscriptions.is_empty() && self.own_messages.is_empty();
         let idle = self.transaction.is_none() && !self.executing && self.watched.is_empty();
         let blocked = self.waiting.is_some() || self.incoming.is_some();
@@ -408,7 +408,7 @@ impl Server {
     }
 
     /// Groups all that `work` replicates. Replicas and the append-only file apply the group completely or not at all.
-    pub(super) fn atomically(&mut self, work: impl FnOnce(&mut Self)) {
+    pub(in crate::server) fn atomically(&mut self, work: impl FnOnce(&mut Self)) {
         let begins = self.log.begin_group();
         work(self);
         if begins {

@@ -127,7 +127,7 @@ impl Server {
                         self.note_across_slots(); // readers at a replica go on when another node leads
                     }
                 }
-                if opens && !spec.flags.contains(Flags::PUBSUB) {
+                if opens && spec.has_keys() {
                     found.several |= *first.get_or_insert(key) != key;
                     *(if self.keyspace.peek(at, key).is_some() {
                         &mut found.here

@@ -557,6 +557,7 @@ impl Routing {
     #[must_use]
     pub fn is_between(&self) -> bool {
         !self.known.between().is_empty()
+            || self.roster.as_ref().is_some_and(|roster| roster.given().is_some())
     }
 
     /// The shard that owns a slot.

@@ -111,7 +111,7 @@ impl Server {
     fn after_revision(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let own = roster.own();
-        let keeps = own.slots.clone().union(&roster.all_open().map(|(slot, _)| slot).collect());
+        let keeps = roster.kept();
         self.shard.neighbours.lost = std::mem::take(&mut self.shard.neighbours.lost).without(&keeps);
         if own.master.is_some() {
             self.shard.neighbours.lost = SlotSet::default(); // it gets another one's data
@@ -190,11 +190,28 @@ impl Server {
         self.routing.reset_roster(hard)?;
         self.shard.neighbours = Neighbours::default();
         self.after_revision();
+        self.delete_copy();
+        Ok(())
+    }
+
+    /// `CLUSTER REPLICATE NO ONE`: makes a replica a master without slots and keys.
+    ///
+    /// # Errors
+    /// If the roster cannot be written. Nothing has changed then.
+    pub(crate) fn leave_master(&mut self) -> Result<(), StateError> {
+        if self.routing.roster().is_some_and(|roster| roster.own().master.is_some()) {
+            self.revise(|roster| roster.amend(|own| (own.master, own.slots) = (None, SlotSet::default())))?;
+            self.delete_copy();
+        }
+        Ok(())
+    }
+
+    /// Deletes the data that this node has copied from a master.
+    fn delete_copy(&mut self) {
         if !self.keyspace.is_empty() {
             self.keyspace.flush_all(true);
             self.replicate(0, &[b"FLUSHALL"]);
         }
-        Ok(())
     }
 
     /// `CLUSTER FAILOVER` without an operator: this replica asks its master to swap places, without losing a write.
@@ -220,10 +237,12 @@ impl Server {
         in_time && self.routing.roster().is_some_and(|roster| asks(roster.own()))
     }
 
-    /// Accepts requests of replicas to swap places. While slots are open, requests wait, because the replica does not
-    /// know that keys are being moved.
+    /// Accepts requests of replicas to swap places. While slots move, requests wait, because the replica could not go
+    /// on with that.
     fn heed_replicas(&mut self) {
-        let Some(roster) = self.routing.roster().filter(|roster| !roster.has_open()) else { return };
+        let rests =
+            |roster: &&Roster| !roster.has_open() && roster.offer().is_none() && roster.taking().is_none();
+        let Some(roster) = self.routing.roster().filter(rests) else { return };
         let asked = roster.asked().filter(|asked| self.shard.neighbours.heeded != Some(*asked));
         let asked: Vec<_> =
             asked.filter_map(|asked| Some((asked, place_of(roster.cards().get(&asked.0)?)))).collect();
@@ -314,6 +333,7 @@ impl Server {
                     self.shard.neighbours.lost = std::mem::take(&mut self.shard.neighbours.lost).union(&lost);
                 }
                 self.after_revision();
+                self.settle_moves();
                 self.heed_replicas();
             }
             Err(error) => warning!("What other nodes told is not taken: {error}"),

@@ -126,7 +126,7 @@ impl Server {
         let (id, caches) = (client.id, client.tracker().is_some_and(Tracker::caches_reads));
         self.invalidate_changed(Some(id));
         // The commands within a script are tracked themselves.
-        if caches && spec.flags.contains(Flags::READONLY) && !spec.runs_script() {
+        if caches && spec.flags.contains(Flags::READONLY) && spec.has_keys() && !spec.runs_script() {
             let Tracking { readers, clients, .. } = &mut self.tracking;
             for index in spec.keys.positions(args) {
                 readers.add(args.at(index), id, |id| clients.contains_key(&id));

@@ -10,7 +10,7 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
 
 use super::entries::{Batch, push_demand, push_removal};
 use super::pace::Pace;
-use super::{Part, SLICE, State};
+use super::{Part, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
 use crate::keyspace::{At, Keyspace};
 use crate::replication::random_hex;
@@ -41,7 +41,7 @@ const BEAT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Export {
     client: ClientKey,
-    to: u16,
+    to: Partner,
     slots: SlotSet,
     /// The id of the transfer, if the slots were given away already. Their data no longer changes.
     given: Option<String>,
@@ -110,12 +110,17 @@ impl Export {
 
     /// Whether this export is for the given transfer.
     pub(super) fn is_of(&self, transfer: &Transfer) -> bool {
-        self.to == transfer.to && self.slots == transfer.slots
+        self.to == Partner::Shard(transfer.to) && self.slots == transfer.slots
     }
 
     /// Whether writes to a slot are held.
     pub(super) fn holds(&self, slot: Slot) -> bool {
         self.hold.is_some() && self.slots.contains(slot)
+    }
+
+    /// When the present hold of writes ends.
+    pub(super) fn held_until(&self) -> Option<Instant> {
+        self.hold.as_ref().map(|hold| hold.until)
     }
 
     /// Whether all data was sent that was written before the hold of this transfer. The hold must still be active.
@@ -221,18 +226,27 @@ impl Server {
             return Err(CommandError::text(text));
         }
         self.drop_export("another one was asked for");
+        if given.is_none() {
+            let target = self.routing.shards().find(|config| config.shard == to).map(|config| config.master);
+            let name = random_hex(&mut self.random);
+            self.note_begun(name, Part::Export, &slots, target);
+        }
+        self.send_slots(key, Partner::Shard(to), slots, given);
+        Ok(())
+    }
+
+    /// Begins to send slots to a client. `given` is the id of their transfer if they were given away already.
+    pub(super) fn send_slots(&mut self, key: ClientKey, to: Partner, slots: SlotSet, given: Option<String>) {
+        self.log.record(); // changes are passed on as they are added to the stream
         self.reply(key).simple("OK");
         let libraries = self.functions.texts();
-        let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
+        let Some(client) = self.clients.get_mut(key) else { return };
         client.kind = Kind::Export;
         // Clients that use functions on these keys will need them at the target.
         for text in libraries {
             encode(&mut client.output, &[b"FUNCTION", b"LOAD", &text]);
         }
-        notice!("Slots {slots} are sent to the master of shard {to} at {}", client.peer);
-        if given.is_none() {
-            self.note_begun(Part::Export, &slots, to);
-        }
+        notice!("Slots {slots} are sent to {to} at {}", client.peer);
         let total = slots.iter().map(|slot| self.keyspace.slot_memory(0, slot)).sum();
         self.shard.moves.export = Some(Export {
             client: key,
@@ -253,7 +267,6 @@ impl Server {
             beat: self.clock.instant,
         });
         self.review_waiting(); // none may wait for keys of several slots from now on
-        Ok(())
     }
 
     /// `KV HOLD`: holds writes to slots that are being exported. A mark follows the last write.
@@ -261,22 +274,34 @@ impl Server {
     /// # Errors
     /// If the slots are not being exported, or were not sent completely.
     pub(crate) fn hold_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
+        let export = self.shard.moves.export.as_ref();
+        let export = export.filter(|export| export.to == Partner::Shard(to) && export.slots == *slots);
+        if !export.is_some_and(|export| export.copied && export.given.is_none()) {
+            return Err(CommandError::text("ERR these slots were not sent yet"));
+        }
+        self.hold_export(time);
+        Ok(())
+    }
+
+    /// Whether all keys were sent, and so few changes wait that writes can be held.
+    pub(super) fn is_nearly_sent(&self) -> bool {
+        let is_short =
+            |export: &Export| self.clients.get(export.client).is_some_and(|it| it.pending() <= LITTLE);
+        self.shard.moves.export.as_ref().is_some_and(|export| export.copied && is_short(export))
+    }
+
+    /// Holds writes to the slots of the export, unless they are held already, and sends a mark.
+    pub(super) fn hold_export(&mut self, time: Duration) {
         let since = self.clock.instant;
         let until = since + time.min(LONGEST);
         let id = random_hex(&mut self.random);
-        let export =
-            self.shard.moves.export.as_mut().filter(|export| export.to == to && export.slots == *slots);
-        let Some(export) = export.filter(|export| export.copied && export.given.is_none()) else {
-            return Err(CommandError::text("ERR these slots were not sent yet"));
-        };
-        if export.hold.is_none()
+        if let Some(export) = self.shard.moves.export.as_mut().filter(|export| export.hold.is_none())
             && let Some(client) = self.clients.get_mut(export.client)
         {
             encode(&mut client.output, &[b"KV", b"MARK", id.as_bytes()]);
             export.hold = Some(Hold { id, since, until, given: false });
             self.clients.queue_write(export.client);
         }
-        Ok(())
     }
 
     /// The state of the export, for reports.
@@ -284,7 +309,7 @@ impl Server {
         let export = self.shard.moves.export.as_ref()?;
         let pending = self.clients.get(export.client).map_or(0, |client| client.pending());
         Some(ExportReport {
-            to: export.to,
+            to: export.to.shard()?,
             slots: export.slots.clone(),
             following: export.copied && (pending <= LITTLE || export.hold.is_some()),
             held: export.hold.as_ref().map(|hold| hold.id.clone()),
@@ -306,8 +331,9 @@ impl Server {
         let Some(export) = &mut self.shard.moves.export else { return };
         let progress = export.progress(now);
         let Some(hold) = export.hold.as_mut().filter(|hold| !hold.given) else { return };
+        let Some(to) = export.to.shard() else { return };
         hold.given = true;
-        let moved = Moved { slots: export.slots.clone(), to: export.to, progress };
+        let moved = Moved { slots: export.slots.clone(), to, progress };
         self.shard.moves.leaving = Some(Leaving { since: hold.since, moved });
         self.note_done(Part::Export);
     }
@@ -390,9 +416,12 @@ impl Server {
     /// Ends an export. If the slots should still move, the target asks again.
     pub(super) fn drop_export(&mut self, why: &str) {
         if let Some(export) = self.shard.moves.export.take() {
-            warning!("The export of the slots {} to shard {} ends: {why}", export.slots, export.to);
             self.clients.doom(export.client);
-            self.note_failed(Part::Export, why);
+            // Without an operator the end of the connection does not tell how the move ends.
+            if !self.shard.moves.orders.note_broken(why, self.clock.instant) {
+                warning!("The export of the slots {} to {} ends: {why}", export.slots, export.to);
+                self.note_failed(Part::Export, why);
+            }
             self.retry_held();
         }
     }
@@ -445,7 +474,7 @@ mod tests {
         let (slot, now) = (key_slot(b"x"), Instant::now());
         let mut export = Export {
             client: ClientKey(0),
-            to: 1,
+            to: Partner::Shard(1),
             slots: std::iter::once(slot).collect(),
             given: None,
             done: SlotSet::default(),

@@ -8,10 +8,11 @@ use kv_core::id::NodeId;
 use kv_core::shard::Transfer;
 use kv_core::slot::{Slot, SlotSet};
 
-use super::{Part, State};
+use super::{Part, Partner, State};
 use crate::command::{Args, CommandError, CommandResult};
 use crate::keyspace::{At, Usage};
-use crate::outside::{OutsideError, connect};
+use crate::outside::{Address, OutsideError, connect};
+use crate::replication::random_hex;
 use crate::server::{Blocked, ClientKey, Event, Kind, Refusal, Server, User};
 use crate::tls::Socket;
 use crate::{notice, warning};
@@ -32,7 +33,9 @@ const MOST_LAG: u64 = 32 * 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct Import {
     generation: u64,
-    from: u16,
+    /// The name of the move.
+    name: String,
+    from: Partner,
     source: NodeId,
     slots: SlotSet,
     stage: Stage,
@@ -65,10 +68,18 @@ impl Import {
         }
     }
 
+    /// Why the import has failed, or else the offset of this node's stream at which all data had arrived, if it has.
+    pub(super) fn outcome(&self) -> Result<Option<u64>, &str> {
+        match &self.error {
+            Some((why, _)) => Err(why),
+            None => Ok(self.complete.as_ref().map(|complete| complete.offset)),
+        }
+    }
+
     /// Whether all data of this transfer has arrived.
     pub(super) fn has_all(&self, transfer: &Transfer) -> bool {
         let complete = self.complete.as_ref().is_some_and(|complete| complete.id == transfer.id);
-        complete && self.from == transfer.from && self.slots == transfer.slots
+        complete && self.from == Partner::Shard(transfer.from) && self.slots == transfer.slots
     }
 }
 
@@ -96,7 +107,7 @@ impl Server {
         let source = self.routing.shards().find(|config| config.shard == from).map(|config| config.master);
         let source = source.ok_or(CommandError::text("ERR the shard to import from is not known here"))?;
         if let Some(import) = &self.shard.moves.import
-            && (import.from, &import.slots) == (from, &slots)
+            && (import.from, &import.slots) == (Partner::Shard(from), &slots)
         {
             let failed = import.error.as_ref().map(|(_, at)| self.clock.instant.duration_since(*at));
             let goes_on = failed.is_none() && import.source == source;
@@ -105,13 +116,22 @@ impl Server {
             }
         }
         self.drop_import();
-        notice!("Slots {slots} are imported from shard {from}");
+        let name = random_hex(&mut self.random);
+        self.note_begun(name.clone(), Part::Import, &slots, Some(source));
+        self.receive_slots(Partner::Shard(from), source, slots, name);
+        Ok(())
+    }
+
+    /// Deletes old keys of the slots, and then asks the node `source` for them.
+    pub(super) fn receive_slots(&mut self, from: Partner, source: NodeId, slots: SlotSet, name: String) {
+        notice!("Slots {slots} are imported from {from}");
+        self.log.record(); // a flush is noticed as it is added to the stream
         self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).without(&slots);
         self.shard.moves.generation += 1;
         self.keyspace.stage(Some(slots.clone()));
-        self.note_begun(Part::Import, &slots, from);
         self.shard.moves.import = Some(Import {
             generation: self.shard.moves.generation,
+            name,
             from,
             source,
             slots,
@@ -119,13 +139,13 @@ impl Server {
             complete: None,
             error: None,
         });
-        Ok(())
     }
 
     /// The state of the import, for reports.
     pub(in crate::server) fn import_report(&self) -> Option<ImportReport> {
-        self.shard.moves.import.as_ref().map(|import| ImportReport {
-            from: import.from,
+        let import = self.shard.moves.import.as_ref()?;
+        Some(ImportReport {
+            from: import.from.shard()?,
             source: import.source,
             slots: import.slots.clone(),
             complete: import.complete.clone(),
@@ -148,19 +168,27 @@ impl Server {
         }
     }
 
+    /// The address of the source, and the request for its slots.
+    fn export_request(&self) -> Option<(Address, Vec<String>)> {
+        let import = self.shard.moves.import.as_ref()?;
+        let Some((identity, from)) = self.routing.identity().zip(import.from.shard()) else {
+            let address = Address { login: self.login(), ..self.address(import.source) };
+            return Some((address, ["CLUSTER", "KV-EXPORT", &import.name].map(str::to_owned).into()));
+        };
+        let (from, shard) = (from.to_string(), identity.shard.to_string());
+        let slots = serde_json::to_string(&import.slots).ok()?;
+        let words = ["KV", "EXPORT", &identity.uid.0, &from, &shard, &slots];
+        Some((self.address(import.source), words.map(str::to_owned).into()))
+    }
+
     /// Asks the source on a separate thread.
     fn ask_source(&mut self) {
-        let Some(identity) = self.routing.identity() else { return };
-        let (uid, shard) = (identity.uid.0.clone(), identity.shard.to_string());
-        let Some(source) = self.shard.moves.import.as_ref().map(|import| import.source) else { return };
-        let address = self.address(source);
+        let Some((address, args)) = self.export_request() else { return };
         let Some(import) = &mut self.shard.moves.import else { return };
         import.stage = Stage::Connecting;
-        let (generation, from) = (import.generation, import.from.to_string());
-        let Ok(slots) = serde_json::to_string(&import.slots) else { return };
+        let generation = import.generation;
         let mailbox = self.mailbox();
         let ask = move || {
-            let args = ["KV", "EXPORT", &uid, &from, &shard, &slots];
             let arrival = connect(&address, TIMEOUT).and_then(|mut source| {
                 source.call(&args)?;
                 Ok(source.into_parts())
@@ -288,7 +316,7 @@ impl Server {
         let mut failed = false;
         let Some(import) = &mut self.shard.moves.import else { return };
         if import.error.is_none() {
-            warning!("The import of the slots {} from shard {} failed: {why}", import.slots, import.from);
+            warning!("The import of the slots {} from {} failed: {why}", import.slots, import.from);
             import.error = Some((why.to_owned(), now));
             failed = true;
         }

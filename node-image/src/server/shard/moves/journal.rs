@@ -7,7 +7,6 @@ use kv_core::slot::SlotSet;
 
 use super::export::Export;
 use super::import::Import;
-use crate::replication::random_hex;
 use crate::server::Server;
 
 /// How many moves are remembered.
@@ -25,7 +24,7 @@ pub(crate) enum Part {
 /// A move, as clients see it.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    /// A name of 40 hex digits. It is only known on this node.
+    /// A name of 40 hex digits. With an operator it is only known on this node.
     pub(crate) name: String,
     pub(crate) part: Part,
     pub(crate) slots: SlotSet,
@@ -58,6 +57,7 @@ pub(crate) enum State {
     /// All data has arrived.
     Complete,
     Failed,
+    Cancelled,
     Done,
 }
 
@@ -66,9 +66,22 @@ pub(crate) enum State {
 pub(super) struct Journal(VecDeque<Record>);
 
 impl Journal {
+    /// Adds a move that begins.
+    pub(super) fn add(&mut self, record: Record) {
+        self.0.push_front(record);
+        self.0.truncate(MOST);
+    }
+
+    /// Adds an export that has ended before it began. It stays behind the latest one, which may still run.
+    pub(super) fn add_ended(&mut self, record: Record) {
+        let runs = self.0.iter().rposition(|record| record.state == State::Connecting);
+        self.0.insert(runs.map_or(0, |index| index + 1), record);
+        self.0.truncate(MOST);
+    }
+
     /// Records the end of the latest move in which this node has the given part. A failed move may still succeed later,
     /// but a successful one stays successful.
-    fn end(&mut self, part: Part, state: State, message: &str, now: u64) {
+    pub(super) fn end(&mut self, part: Part, state: State, message: &str, now: u64) {
         let last = self.0.iter_mut().find(|record| record.part == part);
         if let Some(record) = last.filter(|record| record.state != State::Done) {
             (record.state, record.updated) = (state, now);
@@ -78,16 +91,27 @@ impl Journal {
 }
 
 impl Server {
-    /// Records the beginning of a move between this shard and `shard`.
-    pub(super) fn note_begun(&mut self, part: Part, slots: &SlotSet, shard: u16) {
-        let other = self.routing.shards().find(|config| config.shard == shard).map(|config| config.master);
+    /// Records the beginning of a move between this node and an `other` one.
+    pub(super) fn note_begun(&mut self, name: String, part: Part, slots: &SlotSet, other: Option<NodeId>) {
+        let record = self.new_record(name, part, slots.clone(), other);
+        self.shard.moves.journal.add(record);
+    }
+
+    /// The record of a move that begins now.
+    pub(super) fn new_record(
+        &self,
+        name: String,
+        part: Part,
+        slots: SlotSet,
+        other: Option<NodeId>,
+    ) -> Record {
         let own = Some(self.routing.id());
         let (source, target) = if part == Part::Export { (own, other) } else { (other, own) };
         let now = self.clock.unix_ms / 1000;
-        let record = Record {
-            name: random_hex(&mut self.random),
+        Record {
+            name,
             part,
-            slots: slots.clone(),
+            slots,
             source,
             target,
             begun: now,
@@ -95,9 +119,7 @@ impl Server {
             state: State::Connecting,
             message: String::new(),
             pending: 0,
-        };
-        self.shard.moves.journal.0.push_front(record);
-        self.shard.moves.journal.0.truncate(MOST);
+        }
     }
 
     /// Records that the latest move with this part has succeeded.
@@ -121,12 +143,14 @@ impl Server {
         ];
         for (part, state, pending) in states {
             let last = records.iter_mut().find(|record| record.part == part);
-            let runs = |record: &&mut Record| !matches!(record.state, State::Done | State::Failed);
+            let runs = |record: &&mut Record| {
+                !matches!(record.state, State::Done | State::Failed | State::Cancelled)
+            };
             if let (Some(record), Some(state)) = (last.filter(runs), state) {
                 (record.state, record.pending) = (state, pending);
                 record.updated = self.clock.unix_ms / 1000;
             }
         }
-        records
+        self.shard.moves.orders.waiting().cloned().chain(records).collect()
     }
 }

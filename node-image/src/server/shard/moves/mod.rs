@@ -6,18 +6,24 @@
 //!
 //! The source sends one slot after the other. Changes to slots that were not sent yet need not be passed on. When the
 //! operator says so, the source holds writes to the slots, and sends a mark. A target that has the mark has all data.
+//!
+//! Without an operator the two masters take these steps themselves (`giving.rs`, `taking.rs`).
 
 mod entries;
 mod export;
+mod giving;
 mod import;
 mod journal;
 mod pace;
 mod purge;
 mod streams;
+mod taking;
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use kv_core::control::NodeState;
+use kv_core::id::NodeId;
 use kv_core::owners;
 use kv_core::progress::Moved;
 use kv_core::shard::{ShardConfig, Transfer};
@@ -35,6 +41,33 @@ const SLICE: Duration = Duration::from_micros(250);
 
 /// How long requests are held while a slot is moving between two masters. After that they are refused.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The other side of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Partner {
+    /// A shard of a cluster with an operator.
+    Shard(u16),
+    /// A master of a cluster without one.
+    Node(NodeId),
+}
+
+impl Partner {
+    fn shard(self) -> Option<u16> {
+        match self {
+            Self::Shard(shard) => Some(shard),
+            Self::Node(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Partner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shard(shard) => write!(f, "shard {shard}"),
+            Self::Node(id) => write!(f, "node {id}"),
+        }
+    }
+}
 
 /// All moves of this node.
 #[derive(Debug, Default)]
@@ -54,6 +87,10 @@ pub(crate) struct Moves {
     purging: Option<Slot>,
     /// Since when requests have been held for slots that are between two masters.
     between_since: Option<Instant>,
+    /// The moves that users have asked for, without an operator.
+    orders: giving::Orders,
+    /// Since when an import without an operator has had all keys, and waits for replicas.
+    complete_since: Option<Instant>,
 }
 
 impl Server {
@@ -93,6 +130,11 @@ impl Server {
 
     /// Called after a change of role, config or map. Ends moves that no longer concern this node.
     pub(in crate::server) fn settle_moves(&mut self) {
+        if self.routing.roster().is_some() {
+            self.step_giving();
+            self.step_taking();
+            return self.note_between(self.routing.is_between());
+        }
         let serves = self.routing.state() == NodeState::Master;
         let config = self.routing.config().filter(|_| serves);
         let owns = |slots: &SlotSet| config.is_some_and(|config| config.slots.is_superset(slots));
@@ -122,6 +164,10 @@ impl Server {
         if !between {
             self.note_moved();
         }
+        self.note_between(between);
+    }
+
+    fn note_between(&mut self, between: bool) {
         self.shard.moves.between_since =
             between.then(|| self.shard.moves.between_since.unwrap_or(self.clock.instant));
     }
@@ -136,6 +182,12 @@ impl Server {
         self.step_export();
         self.step_import();
         self.step_purge();
+        let Moves { export, import, .. } = &self.shard.moves;
+        let awaits_step = export.as_ref().is_some_and(|export| export.state() == State::Following)
+            || import.as_ref().is_some_and(|import| import.state() == State::Complete);
+        if awaits_step && self.routing.roster().is_some() {
+            self.settle_moves();
+        }
     }
 
     /// Periodic work.
@@ -144,6 +196,7 @@ impl Server {
         self.tend_export();
         self.tend_import();
         self.find_leftovers();
+        self.forget_answers();
         let late = |since: Instant| self.clock.instant.duration_since(since) >= PATIENCE;
         if self.shard.moves.between_since.is_some_and(late) {
             self.retry_held(); // to be refused

@@ -1,4 +1,4 @@
-//! Deletes remaining keys of slots that belong to another shard.
+//! Deletes the keys of slots: those that remain of slots of another shard, and those that a user wants gone.
 
 use std::time::Instant;
 
@@ -7,7 +7,9 @@ use kv_core::slot::{Slot, SlotSet};
 
 use super::SLICE;
 use super::import::Import;
+use crate::command::Args;
 use crate::keyspace::{At, ExpiryMode};
+use crate::roster::Roster;
 use crate::server::Server;
 
 /// How many keys one command deletes.
@@ -17,6 +19,9 @@ impl Server {
     /// Slots whose keys should not be here. These are slots that another shard serves, if the config or a cancelled
     /// import says that keys may be left.
     fn left_slots(&self) -> Option<SlotSet> {
+        if let Some(roster) = self.routing.roster() {
+            return Some(roster.strays()).filter(|left| !left.is_empty() && self.may_originate());
+        }
         let config = self.routing.config().filter(|_| self.may_originate())?;
         let importing = self.shard.moves.import.as_ref().map(Import::slots);
         let left = owners::leftovers(config, &self.shard.moves.leftovers, importing);
@@ -31,12 +36,26 @@ impl Server {
         }
     }
 
-    /// Whether a slot has keys that may be deleted. Another shard must be known to serve it.
+    /// Whether a slot has keys that may be deleted. With an operator another shard must be known to serve it.
     fn is_left(&self, slot: Slot) -> bool {
-        self.is_of_another_shard(slot) && self.keyspace.slot_len(0, slot) > 0
+        (!self.routing.is_managed() || self.is_of_another_shard(slot)) && self.keyspace.slot_len(0, slot) > 0
     }
 
-    pub(in crate::server) fn is_of_another_shard(&self, slot: Slot) -> bool {
+    /// Whether a move without an operator may have left keys in these slots that are still to be deleted.
+    pub(super) fn has_strays(&self, slots: &SlotSet) -> bool {
+        let strays = self.routing.roster().map(Roster::strays).unwrap_or_default().intersection(slots);
+        self.storage.loading().is_some() || strays.iter().any(|slot| self.keyspace.slot_len(0, slot) > 0)
+    }
+
+    /// Whether keys of a slot are on this node only because the slot moves.
+    pub(in crate::server) fn is_passing(&self, slot: Slot) -> bool {
+        match self.routing.roster() {
+            Some(roster) => roster.is_passing(slot),
+            None => self.is_of_another_shard(slot),
+        }
+    }
+
+    fn is_of_another_shard(&self, slot: Slot) -> bool {
         let own = self.routing.identity().map(|identity| identity.shard);
         self.routing.owner(slot).is_some_and(|owner| Some(owner) != own)
     }
@@ -46,6 +65,22 @@ impl Server {
         let slots: Option<SlotSet> =
             self.left_slots().map(|left| left.iter().filter(|slot| self.is_left(*slot)).collect());
         self.shard.moves.purging = slots.and_then(|slots| self.delete_keys_of(&slots, from));
+    }
+
+    /// `CLUSTER FLUSHSLOT`: deletes all keys of a slot as one transaction of DEL or UNLINK would.
+    pub(crate) fn flush_slot(&mut self, slot: Slot, lazily: bool) {
+        let keys: Vec<Box<[u8]>> =
+            self.keyspace.slot_entries(0, slot).map(|entry| entry.key.into()).collect();
+        let name: &[u8] = if lazily { b"UNLINK" } else { b"DEL" };
+        self.atomically(|server| {
+            for batch in keys.chunks(BATCH) {
+                let words: Vec<&[u8]> =
+                    std::iter::once(name).chain(batch.iter().map(AsRef::as_ref)).collect();
+                if server.execute_silently(0, Args::new(&words)).is_ok() {
+                    server.replicate(0, &words);
+                }
+            }
+        });
     }
 
     /// Deletes keys of these slots for a short time, beginning with the slot `from`. Returns the slot to continue with,

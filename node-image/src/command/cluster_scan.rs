@@ -1,0 +1,246 @@
+//! CLUSTERSCAN: a scan of all keys of the cluster.
+//!
+//! A cursor is `FINGERPRINT-{TAG}-NUMBER`. The hash tag leads clients to the node of a slot, as that of a key does. The
+//! number is a cursor of SCAN, and counts only in the process that the fingerprint names: another one begins the slot
+//! again.
+//!
+//! Source: "CLUSTERSCAN" of Valkey 9.1.
+
+use std::sync::LazyLock;
+
+use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
+
+use super::cluster::{check_enabled, slot_argument};
+use super::glob::glob_match;
+use super::{Args, CommandError, CommandResult};
+use crate::keyspace::At;
+use crate::server::{ClientKey, Server};
+
+/// The names of the types of values.
+const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
+
+/// For each slot the shortest hash tag of digits and letters, and of these the first one.
+static TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let letters = || ('0'..='9').chain('a'..='z').chain('A'..='Z');
+    let mut tags = vec![String::new(); usize::from(SLOT_COUNT)];
+    let (mut beginnings, mut missing) = (vec![String::new()], tags.len());
+    while missing > 0 {
+        let mut longer = Vec::new();
+        for word in beginnings.iter().flat_map(|word| letters().map(move |last| format!("{word}{last}"))) {
+            if let Some(tag) =
+                tags.get_mut(usize::from(key_slot(word.as_bytes()))).filter(|tag| tag.is_empty())
+            {
+                tag.clone_from(&word);
+                missing -= 1;
+            }
+            if missing == 0 {
+                break;
+            }
+            longer.push(word);
+        }
+        beginnings = longer;
+    }
+    tags
+});
+
+/// Where a scan goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Next {
+    End,
+    /// At the beginning of a slot, on whichever node has it.
+    Slot(Slot),
+    /// At this cursor of SCAN.
+    Within(u64),
+}
+
+#[derive(Debug)]
+struct Options<'a> {
+    count: usize,
+    pattern: Option<&'a [u8]>,
+    type_name: Option<&'static str>,
+    slot: Option<Slot>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>) -> Result<Self, CommandError> {
+        let mut options = Self { count: 10, pattern: None, type_name: None, slot: None };
+        for index in (2..args.len()).step_by(2) {
+            let value = args.get(index + 1).ok_or(CommandError::Syntax)?;
+            match args.at(index).to_ascii_lowercase().as_slice() {
+                b"count" => {
+                    let count = usize::try_from(args.integer(index + 1)?).ok().filter(|count| *count > 0);
+                    options.count = count.ok_or(CommandError::Syntax)?;
+                }
+                b"match" => options.pattern = (value != b"*").then_some(value),
+                b"type" => {
+                    let known = TYPES.into_iter().find(|name| args.is(index + 1, name));
+                    let name = String::from_utf8_lossy(value.get(..128).unwrap_or(value));
+                    let unknown = || CommandError::text(format!("ERR unknown type name '{name}'"));
+                    options.type_name = Some(known.ok_or_else(unknown)?);
+                }
+                b"slot" if options.slot.is_some() => {
+                    return Err(CommandError::text("ERR SLOT option can only be specified once"));
+                }
+                b"slot" => options.slot = Some(slot_argument(args, index + 1)?),
+                _ => return Err(CommandError::Syntax),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// The slot of all keys that a pattern matches, if they must be in one.
+fn slot_of_pattern(pattern: &[u8]) -> Option<Slot> {
+    let Some(special) = pattern.iter().position(|byte| b"*?[\\".contains(byte)) else {
+        return Some(key_slot(pattern));
+    };
+    let plain = pattern.get(..special)?;
+    let open = plain.iter().position(|byte| *byte == b'{')?;
+    let len = plain.iter().skip(open + 1).position(|byte| *byte == b'}')?;
+    (len > 0).then(|| key_slot(plain))
+}
+
+/// The slot of a cursor, and the cursor of SCAN to go on with.
+fn parse_cursor(cursor: &[u8], own: &str) -> Option<(Slot, u64)> {
+    let mut parts = cursor.splitn(3, |byte| *byte == b'-');
+    let (fingerprint, _, number) = (parts.next()?, parts.next()?, parts.next()?);
+    let number: u64 = std::str::from_utf8(number).ok()?.parse().ok()?;
+    // The request was routed by the slot of the whole cursor.
+    let slot = key_slot(cursor);
+    let goes_on = fingerprint == own.as_bytes() && slot_of(number) == slot;
+    Some((slot, if goes_on { number } else { u64::from(slot) }))
+}
+
+/// The slot that a cursor of SCAN is in.
+fn slot_of(cursor: u64) -> Slot {
+    Slot::try_from(cursor % u64::from(SLOT_COUNT)).unwrap_or_default()
+}
+
+fn text_of(next: Next, own: &str) -> String {
+    let tag = |slot: Slot| TAGS.get(usize::from(slot)).map_or("", String::as_str);
+    match next {
+        Next::End => "0".to_owned(),
+        Next::Slot(slot) => format!("0-{{{}}}-0", tag(slot)),
+        Next::Within(cursor) => format!("{own}-{{{}}}-{cursor}", tag(slot_of(cursor))),
+    }
+}
+
+/// Replies to CLUSTERSCAN.
+pub(super) fn clusterscan(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    check_enabled(server)?;
+    let db = server.clients.get_mut(key).map_or(0, |client| {
+        client.knows_cluster = true;
+        client.db
+    });
+    let options = Options::parse(args)?;
+    // Each process, and each full copy of a master's data, has its own order of keys.
+    let own = format!("{}{}", server.run_id.get(..8).unwrap_or_default(), server.stats.full_syncs);
+    let matched = options.pattern.and_then(slot_of_pattern);
+    let only = options.slot.or(matched);
+    let excluded = matched.is_some() && matched != only;
+    let mut keys = Vec::new();
+    let next = if args.at(1) == b"0" {
+        if excluded { Next::End } else { Next::Slot(only.unwrap_or(0)) }
+    } else {
+        let (slot, cursor) =
+            parse_cursor(args.at(1), &own).ok_or(CommandError::text("ERR Invalid cursor"))?;
+        if options.slot.is_some_and(|wanted| wanted != slot) {
+            return Err(CommandError::text("ERR Cursor slot mismatch with SLOT argument"));
+        }
+        match only {
+            _ if excluded => Next::End,
+            Some(only) if only > slot => Next::Slot(only),
+            Some(only) if only < slot => Next::End,
+            _ if is_split(server, slot) => {
+                return Err(CommandError::text(format!(
+                    "TRYAGAIN The keys of slot {slot} are being moved one by one (CLUSTER SETSLOT)"
+                )));
+            }
+            _ => scan(
+                server,
+                At { db, now: server.clock.unix_ms },
+                (cursor, only.is_some()),
+                &options,
+                &mut keys,
+            ),
+        }
+    };
+    let mut reply = server.reply(key);
+    reply.array(2);
+    reply.bulk(text_of(next, &own).as_bytes());
+    reply.array(keys.len());
+    keys.iter().for_each(|key| reply.bulk(key));
+    Ok(())
+}
+
+/// Whether the keys of a slot are spread over two nodes, so that a scan of this one would miss some.
+fn is_split(server: &Server, slot: Slot) -> bool {
+    server.routing.roster().is_some_and(|roster| roster.open(slot).is_some())
+}
+
+/// Collects keys from `cursor` on: of its slot `alone`, or also of the next slots as long as this shard has them.
+fn scan(
+    server: &Server,
+    at: At,
+    (mut cursor, alone): (u64, bool),
+    options: &Options<'_>,
+    keys: &mut Vec<Box<[u8]>>,
+) -> Next {
+    let (mut reached, mut seen) = (slot_of(cursor), 0);
+    let owner = server.routing.owner(reached);
+    let mut occupied = server.keyspace.next_occupied_slot(at.db, reached);
+    loop {
+        let end = occupied.map_or(SLOT_COUNT, |slot| slot + 1);
+        let ends = |slot: &Slot| alone || server.routing.owner(*slot) != owner || is_split(server, *slot);
+        match ((reached + 1..end).find(ends), occupied) {
+            (Some(beyond), _) if !alone => return Next::Slot(beyond),
+            (Some(_), _) | (None, None) => return Next::End,
+            (None, Some(slot)) if slot != reached => (reached, cursor) = (slot, u64::from(slot)),
+            (None, Some(_)) => {}
+        }
+        if seen >= options.count {
+            return Next::Within(cursor);
+        }
+        let before = seen;
+        cursor = server.keyspace.scan(at, cursor, 1, |entry| {
+            seen += 1;
+            let of_type = options.type_name.is_none_or(|name| name == entry.value.type_name());
+            if of_type && options.pattern.is_none_or(|pattern| glob_match(pattern, entry.key)) {
+                keys.push(entry.key.into());
+            }
+        });
+        seen = seen.max(before + 1);
+        occupied = (cursor != 0).then(|| slot_of(cursor));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_leads_to_its_slot_and_goes_on_only_in_its_process() {
+        for slot in 0..SLOT_COUNT {
+            let beginning = Some((slot, u64::from(slot)));
+            assert_eq!(parse_cursor(text_of(Next::Slot(slot), "a").as_bytes(), "a"), beginning);
+            let within = 5 * u64::from(SLOT_COUNT) + u64::from(slot);
+            let text = text_of(Next::Within(within), "a");
+            assert_eq!(parse_cursor(text.as_bytes(), "a"), Some((slot, within)));
+            assert_eq!(parse_cursor(text.as_bytes(), "b"), beginning);
+        }
+        assert_eq!(parse_cursor(b"a-{06S}-16385", "a"), Some((0, 0)), "the number is of another slot");
+        for cursor in ["", "1", "0-{a}", "0-{a}-", "0-{a}--1", "0-{a}-x"] {
+            assert_eq!(parse_cursor(cursor.as_bytes(), "a"), None, "{cursor}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_has_a_slot_only_if_its_tag_is_fixed() {
+        for (pattern, tag) in [("{a}*", "a"), ("x{a}[12]", "a"), ("plain", "plain"), ("{}{a}", "{}{a}")] {
+            assert_eq!(slot_of_pattern(pattern.as_bytes()), Some(key_slot(tag.as_bytes())), "{pattern}");
+        }
+        for pattern in ["*{a}", "{a*}", "{}{a}*", "\\{a}", "a?", "{a*"] {
+            assert_eq!(slot_of_pattern(pattern.as_bytes()), None, "{pattern}");
+        }
+    }
+}
