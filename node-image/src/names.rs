@@ -18,9 +18,6 @@ const NEEDED: &[&str] = &[
     "sync",
 ];
 
-/// Commands of Redis that do not exist here, but that many configurations rename. Neither name can be used.
-const ABSENT: &[&str] = &["lolwut"];
-
 /// The table with the new names. Set once, if any command was renamed.
 static RENAMED: OnceLock<Table> = OnceLock::new();
 
@@ -48,11 +45,7 @@ fn renamed(renames: &[Vec<String>], in_cluster: bool) -> Result<Table, RenameErr
     for rename in renames {
         let [old, new] = rename.as_slice() else { continue };
         let name = old.to_ascii_lowercase();
-        let spec = match names.remove(name.as_bytes()) {
-            Some(spec) => spec,
-            None if ABSENT.contains(&name.as_str()) => continue,
-            None => return Err(RenameError::Unknown(old.clone())),
-        };
+        let spec = names.remove(name.as_bytes()).ok_or_else(|| RenameError::Unknown(old.clone()))?;
         if in_cluster && NEEDED.contains(&spec.name) {
             return Err(RenameError::Needed(old.clone()));
         }
@@ -120,7 +113,7 @@ mod tests {
         let count = table::NODE.all().len();
         assert_eq!(found.all().len(), count - 1);
         assert!(found.all().all(|spec| spec.name != "flushall"));
-        assert!(names(&[("LOLWUT", "x")]).unwrap().lookup(b"x").is_none());
+        assert!(names(&[("LOLWUT", "x")]).unwrap().lookup(b"x").is_some());
     }
 
     #[test]

@@ -13,17 +13,23 @@ pub(super) fn info(server: &mut Server, key: ClientKey) {
 }
 
 fn describe(server: &Server, client: &Client) -> String {
-    let dirty = client.session.as_ref().is_some_and(|session| server.session_is_dirty(session));
-    client.describe(server.clock.instant, dirty)
+    client.describe(server.clock.instant, is_dirty(server, client))
+}
+
+/// Whether a key that the client watches has changed.
+fn is_dirty(server: &Server, client: &Client) -> bool {
+    client.session.as_ref().is_some_and(|session| server.session_is_dirty(session))
 }
 
 pub(super) fn list(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let filters = Filters::parse(&server.users, args, 2)?;
     let mut text = String::new();
     let sentinel = came_by_sentinel(server, key);
-    for (candidate, client) in server.clients.iter() {
+    let mut oldest_first: Vec<_> = server.clients.iter().collect();
+    oldest_first.sort_unstable_by_key(|(_, client)| client.id);
+    for (candidate, client) in oldest_first {
         let skipped = client.sentinel != sentinel || filters.skip_me == Some(true) && candidate == key;
-        if filters.fit(client, server.clock.instant) && !skipped {
+        if filters.fit(server, client) && !skipped {
             text.push_str(&describe(server, client));
             text.push('\n');
         }
@@ -49,7 +55,7 @@ pub(super) fn kill(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         return Ok(());
     }
     let filters = Filters::parse(&server.users, args, 2)?;
-    let fits = |client: &Client| client.sentinel == sentinel && filters.fit(client, server.clock.instant);
+    let fits = |client: &Client| client.sentinel == sentinel && filters.fit(server, client);
     let mut victims = server.clients.keys_where(fits);
     victims.retain(|victim| filters.skip_me == Some(false) || *victim != key);
     server.reply(key).count(victims.len());
@@ -97,6 +103,11 @@ pub(super) fn unblock(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
     let id = u64::try_from(args.integer(2)?).ok();
     let found = server.clients.keys_where(|client| Some(client.id) == id);
     let unblocked = found.first().is_some_and(|found| server.end_wait(*found, error));
+    if let Some(client) =
+        found.first().and_then(|found| server.clients.get(*found)).filter(|_| unblocked && error)
+    {
+        server.tally.interrupted(client.last_command, "UNBLOCKED");
+    }
     server.reply(key).one_or_zero(unblocked);
     Ok(())
 }
@@ -117,6 +128,9 @@ pub(super) fn replies(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
     Ok(())
 }
 
+/// The letters of all flags that a client of Valkey can have.
+const FLAGS: &[u8] = b"OSMPxbtRBdcuAUreTIiEN";
+
 /// A property by which CLIENT LIST and CLIENT KILL choose clients.
 enum Filter<'a> {
     Ids(Vec<u64>),
@@ -129,6 +143,8 @@ enum Filter<'a> {
     LibVersion(&'a [u8]),
     /// The letters of capabilities, all of which the client has.
     Capabilities(&'a [u8]),
+    /// The letters of flags, all of which the client has.
+    Flags(&'a [u8]),
     Type(Type),
     /// At least this many seconds old.
     Age(u64),
@@ -205,10 +221,13 @@ impl<'a> Filters<'a> {
                 b"lib-name" => Filter::LibName(value),
                 b"lib-ver" => Filter::LibVersion(value),
                 b"capa" if value.iter().all(|letter| *letter == b'r') => Filter::Capabilities(value),
-                b"capa" => {
-                    let (filter, value) = (if not { "NOT-CAPA" } else { "provided" }, value.escape_ascii());
-                    let text = format!("ERR Unknown capa found in the {filter} filter: {value}");
-                    return Err(CommandError::text(text));
+                b"flags" if value.iter().all(|letter| FLAGS.contains(letter)) => Filter::Flags(value),
+                b"capa" | b"flags" => {
+                    let filter = if not { word.to_ascii_uppercase() } else { b"provided".to_vec() };
+                    let [name, filter, value] = [name, filter.as_slice(), value].map(<[u8]>::escape_ascii);
+                    return Err(CommandError::text(format!(
+                        "ERR Unknown {name} found in the {filter} filter: {value}"
+                    )));
                 }
                 b"type" => Filter::Type(Type::named(value)?),
                 b"maxage" => Filter::Age(seconds(value, "maxage")?),
@@ -248,14 +267,14 @@ impl<'a> Filters<'a> {
         }
     }
 
-    fn fit(&self, client: &Client, now: Instant) -> bool {
-        self.all.iter().all(|(not, filter)| filter.fits(client, now) != *not)
+    fn fit(&self, server: &Server, client: &Client) -> bool {
+        self.all.iter().all(|(not, filter)| filter.fits(server, client) != *not)
     }
 }
 
 impl Filter<'_> {
-    fn fits(&self, client: &Client, now: Instant) -> bool {
-        let since = |then: Instant| now.saturating_duration_since(then).as_secs();
+    fn fits(&self, server: &Server, client: &Client) -> bool {
+        let since = |then: Instant| server.clock.instant.saturating_duration_since(then).as_secs();
         match self {
             Filter::Ids(ids) => ids.contains(&client.id),
             Filter::Address(address) => client.address().as_bytes() == *address,
@@ -267,6 +286,10 @@ impl Filter<'_> {
             Filter::LibVersion(version) => client.lib_version.as_bytes() == *version,
             Filter::Capabilities(letters) => {
                 letters.iter().all(|letter| client.capabilities().as_bytes().contains(letter))
+            }
+            Filter::Flags(letters) => {
+                let flags = client.flags(is_dirty(server, client));
+                letters.iter().all(|letter| flags.as_bytes().contains(letter))
             }
             Filter::Type(wanted) => wanted.is_of(client),
             Filter::Age(least) => since(client.since) >= *least,
@@ -285,7 +308,7 @@ fn user<'a>(users: &Users, name: &'a [u8]) -> Result<&'a [u8], CommandError> {
 }
 
 fn id(text: &[u8]) -> Result<u64, CommandError> {
-    let id = parse_i64(text).and_then(|id| u64::try_from(id).ok()).filter(|id| *id > 0);
+    let id = u64::try_from(parse_i64(text).ok_or(CommandError::Syntax)?).ok().filter(|id| *id > 0);
     id.ok_or(CommandError::text("ERR client-id should be greater than 0"))
 }
 

@@ -22,17 +22,8 @@ pub const COMMANDS: &[ServerCommand] = &[row(
 /// The longest time for which the node may stop, in seconds.
 const MOST_SECONDS: f64 = 86_400.0;
 
-/// Whether `enable-debug-command` allows DEBUG to this client.
-fn is_allowed(server: &Server, key: ClientKey) -> bool {
-    match server.config.settings.text("enable-debug-command") {
-        "yes" => true,
-        "local" => server.clients.get(key).is_some_and(|client| client.peer.ip().is_loopback()),
-        _ => false,
-    }
-}
-
 fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    if !is_allowed(server, key) {
+    if !server.enables("enable-debug-command", key) {
         return Err(CommandError::text(
             "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a \
              local connection, otherwise you need to set this option in the configuration file, and then restart the \
@@ -55,6 +46,7 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             server.reload_aof().map_err(|error| CommandError::text(format!("ERR {error}")))?;
         }
         b"set-active-expire" if args.len() == 3 => server.look_for_expired(args.integer(2)? != 0),
+        b"pause-cron" if args.len() == 3 => server.pause_cron(args.integer(2)? != 0),
         b"change-repl-id" if args.len() == 2 => server.log.fork(&mut server.random),
         b"log" if args.len() == 3 => crate::notice!("DEBUG LOG: {}", String::from_utf8_lossy(args.at(2))),
         b"error" if args.len() == 3 => {

@@ -64,9 +64,9 @@ pub(super) fn info(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let of_sentinel = sentinel_sections(server.clients.side(key));
     let sections = if sentinel { &of_sentinel[..] } else { &SECTIONS };
     for (name, words, is_usual, section) in sections {
-        // A node without a certificate shows the section TLS only when it is asked for by name.
+        // A node without a certificate shows the section TLS only when it is asked for.
         let applies = *name != "TLS" || server.tls.context().certificate.is_some();
-        if (applies && (all || (usual && *is_usual))) || words.iter().any(|word| says(word)) {
+        if all || (applies && usual && *is_usual) || words.iter().any(|word| says(word)) {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
@@ -102,11 +102,8 @@ fn clients(server: &Server, text: &mut String) {
     line!(text, "total_watched_keys:{}", server.keyspace.watched_keys());
     line!(text, "total_blocking_keys:{}", server.waits.queues().keys());
     line!(text, "total_blocking_keys_on_nokey:{}", server.waits.queues().needed_keys());
-    let (reason, actions, millis) = match server.gate.client_pause() {
-        Some(pause) => {
-            let left = pause.until.saturating_duration_since(server.clock.instant);
-            ("client_pause", if pause.all { "all" } else { "write" }, left.as_millis())
-        }
+    let (reason, actions, millis) = match server.pause_in_effect() {
+        Some((reason, all, left)) => (reason, if all { "all" } else { "write" }, left.as_millis()),
         None => ("none", "none", 0),
     };
     line!(text, "paused_reason:{reason}");
@@ -122,6 +119,8 @@ fn persistence(server: &Server, text: &mut String) {
     line!(text, "current_cow_size:0");
     line!(text, "current_cow_size_age:0");
     line!(text, "current_fork_perc:0.00");
+    line!(text, "current_save_keys_processed:0");
+    line!(text, "current_save_keys_total:0");
     line!(text, "rdb_changes_since_last_save:{}", server.stats.dirty - server.stats.dirty_at_save);
     server.storage.persistence().describe(server.clock.instant, text);
     server.log.file().describe(server.clock.instant, text);
@@ -175,11 +174,11 @@ fn keyspace(server: &Server, text: &mut String) {
         let (keys, expires) = (server.keyspace.len(db), server.keyspace.expiring_len(db));
         if keys > 0 {
             let ttl = server.keyspace.mean_ttl(db, server.clock.unix_ms);
-            let hashes = match server.keyspace.expiring_hashes(db) {
-                0 => String::new(),
-                count => format!(",keys_with_volatile_items={count}"),
-            };
-            line!(text, "db{db}:keys={keys},expires={expires},avg_ttl={ttl}{hashes}");
+            let hashes = server.keyspace.expiring_hashes(db);
+            line!(
+                text,
+                "db{db}:keys={keys},expires={expires},avg_ttl={ttl},keys_with_volatile_items={hashes}"
+            );
         }
     }
 }

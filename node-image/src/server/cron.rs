@@ -35,6 +35,9 @@ impl Server {
     /// Runs `hz` times per second.
     pub(super) fn cron(&mut self) {
         self.next_cron = self.clock.instant + Duration::from_millis(1000 / self.tunables.hz.max(1));
+        if self.is_cron_paused() {
+            return;
+        }
         self.tend_pauses();
         self.begin_expiry();
         if self.may_originate() {
@@ -45,6 +48,7 @@ impl Server {
         self.trim_buffers();
         self.accept(); // what a lack of descriptors left waiting
         self.tend_tls();
+        self.tend_oom_score();
         self.tend_fault();
         self.tend_link();
         self.tend_adoption();

@@ -231,6 +231,8 @@ pub struct Server {
     pub(crate) tracking: tracking::Tracking,
     /// Rates, delays, slow commands, and the clients that watch commands.
     pub(crate) counters: counters::Counters,
+    /// What has changed about the process since its start.
+    process: process::Process,
     next_cron: Instant,
     io_threads: connections::io_threads::IoThreads,
     poll: Poll,

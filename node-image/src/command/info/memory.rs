@@ -145,6 +145,8 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "mem_clients_slaves:{}", server.clients.totals().replicas + backlog.surplus());
     line!(text, "mem_clients_normal:{}", server.clients.totals().normal());
     line!(text, "mem_cluster_links:0");
+    line!(text, "mem_cluster_slot_import:0");
+    line!(text, "mem_cluster_slot_export:0");
     line!(text, "mem_aof_buffer:{}", server.log.file().buffered());
     line!(text, "mem_allocator:libc");
     line!(text, "mem_overhead_db_hashtable_rehashing:0");

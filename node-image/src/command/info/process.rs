@@ -1,5 +1,6 @@
 //! The process, and the system on which it runs.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::line;
@@ -57,6 +58,7 @@ fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     line!(text, "uptime_in_days:{}", uptime / 86_400);
     line!(text, "hz:{}", server.tunables.hz);
     line!(text, "configured_hz:{}", server.tunables.hz);
+    line!(text, "clients_hz:{}", server.tunables.hz);
     // The clock counts seconds in 24 bits.
     line!(text, "lru_clock:{}", server.clock.unix_ms / 1000 % (1 << 24));
     let program = std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default();
@@ -87,4 +89,21 @@ pub(super) fn cpu(server: &Server, text: &mut String) {
         line!(text, "used_cpu_user{whose}:{user:.6}");
     }
     line!(text, "used_active_time_main_thread:{:.6}", server.stats.busy.as_secs_f64());
+    let threads = server.config.settings.number("io-threads");
+    if threads > 1 {
+        for (number, seconds) in io_seconds().range(..threads) {
+            line!(text, "used_active_time_io_thread_{number}:{seconds:.6}");
+        }
+    }
+}
+
+/// The seconds of processor time of each I/O thread, by its number.
+fn io_seconds() -> BTreeMap<u64, f64> {
+    let of_thread = |task: std::fs::DirEntry| {
+        let read = |name: &str| std::fs::read_to_string(task.path().join(name)).ok();
+        let number: u64 = read("comm")?.trim_end().strip_prefix("kv-io-")?.parse().ok()?;
+        let nanos: f64 = read("schedstat")?.split(' ').next()?.parse().ok()?;
+        Some((number, nanos / 1e9))
+    };
+    std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(of_thread).collect()
 }

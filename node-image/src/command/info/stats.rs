@@ -35,6 +35,8 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "expired_keys:{}", stats.expired);
     line!(text, "expired_fields:{}", stats.expired_fields);
     line!(text, "expired_stale_perc:{:.2}", stats.stale_percent);
+    // The search counts fields together with keys.
+    line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
     line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
     line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
     line!(text, "evicted_keys:{}", stats.evicted);
@@ -52,7 +54,8 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "tracking_total_keys:{keys}");
     line!(text, "tracking_total_items:{items}");
     line!(text, "tracking_total_prefixes:{prefixes}");
-    // This node does not fork or defragment memory, and MIGRATE does not keep sockets open.
+    // This node does not fork or defragment memory, and MIGRATE does not keep sockets open. Its I/O threads only read and
+    // write. The bytes of moving slots are counted with those of clients.
     for name in [
         "latest_fork_usec",
         "total_forks",
@@ -65,6 +68,13 @@ pub(super) fn stats(server: &Server, text: &mut String) {
         "total_active_defrag_time",
         "current_active_defrag_time",
         "unexpected_error_replies",
+        "io_threaded_freed_objects",
+        "io_threaded_accept_processed",
+        "io_threaded_poll_processed",
+        "io_threaded_total_prefetch_batches",
+        "io_threaded_total_prefetch_entries",
+        "total_net_cluster_slot_import_bytes",
+        "total_net_cluster_slot_export_bytes",
     ] {
         line!(text, "{name}:0");
     }

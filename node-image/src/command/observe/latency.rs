@@ -13,8 +13,10 @@ fn integer(number: u64) -> i64 {
 pub(super) fn latency(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"latest" => {
-            let latest =
-                |history: &Samples| (history.kept.back().copied().unwrap_or_default(), history.longest);
+            let latest = |history: &Samples| {
+                let (seconds, millis) = history.kept.back().copied().unwrap_or_default();
+                [seconds, millis, history.longest, history.sum, history.count]
+            };
             let events: Vec<_> = server
                 .counters
                 .latency()
@@ -24,10 +26,10 @@ pub(super) fn latency(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
                 .collect();
             let mut reply = server.reply(key);
             reply.array(events.len());
-            for (event, ((seconds, millis), longest)) in events {
-                reply.array(4);
+            for (event, numbers) in events {
+                reply.array(1 + numbers.len());
                 reply.bulk(event.as_bytes());
-                [seconds, millis, longest].into_iter().for_each(|number| reply.integer(integer(number)));
+                numbers.into_iter().for_each(|number| reply.integer(integer(number)));
             }
         }
         b"history" => {
@@ -103,7 +105,9 @@ fn graph(event: &str, history: &Samples, now: u64) -> String {
     const WIDTH: u64 = 60;
     let latest = history.kept.iter().rev().take(LINES);
     let highest = latest.clone().map(|(_, millis)| *millis).max().unwrap_or(0).max(1);
-    let mut text = format!("{event}: up to {highest} ms of late, {} ms at most\n", history.longest);
+    let lowest = latest.clone().map(|(_, millis)| *millis).min().unwrap_or(0);
+    let mut text =
+        format!("{event} - high {highest} ms, low {lowest} ms (all time high {} ms)\n", history.longest);
     for (seconds, millis) in latest {
         let bar = "#".repeat(usize::try_from(millis * WIDTH / highest).unwrap_or(0).max(1));
         let _ = writeln!(text, "{:>8} s ago {millis:>8} ms {bar}", now.saturating_sub(*seconds));
@@ -145,10 +149,10 @@ mod tests {
 
     #[test]
     fn a_graph_shows_the_latest_first() {
-        let history = Samples { kept: [(100, 20), (105, 40)].into(), longest: 90 };
+        let history = Samples { kept: [(100, 20), (105, 40)].into(), longest: 90, ..Samples::default() };
         let text = graph("command", &history, 110);
         let lines: Vec<_> = text.lines().collect();
-        assert_eq!(lines[0], "command: up to 40 ms of late, 90 ms at most");
+        assert_eq!(lines[0], "command - high 40 ms, low 20 ms (all time high 90 ms)");
         assert!(lines[1].trim_start().starts_with("5 s ago") && lines[1].ends_with(&"#".repeat(60)));
         assert!(lines[2].ends_with(&format!("20 ms {}", "#".repeat(30))), "{text}");
     }

@@ -4,6 +4,7 @@ mod socket;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use kv_core::directive::Settings;
@@ -15,6 +16,7 @@ use socket2::{Domain, Protocol, SockRef, Type};
 
 use self::socket::UnixSocket;
 use super::entrance::{Entrance, Newcomer};
+use super::io_threads::Lent;
 use super::socket::Stream;
 use crate::config::Config;
 use crate::server::{Client, ClientKey, Event, Server, User};
@@ -149,6 +151,9 @@ pub enum ChangeError {
     /// A port cannot be opened.
     #[error("Unable to listen on this port: {0}")]
     Listen(#[from] ListenError),
+    /// The ports cannot be opened on the new addresses.
+    #[error("Failed to bind to specified addresses: {0}")]
+    Bind(ListenError),
 }
 
 fn backlog(settings: &Settings) -> i32 {
@@ -158,7 +163,7 @@ fn backlog(settings: &Settings) -> i32 {
 /// The most addresses for each port.
 const ADDRESSES: usize = 16;
 
-/// Opens a port on all addresses of `bind`. An address that begins with `-` may be missing on this machine.
+/// Opens a port on all addresses of `bind`. An address that begins with `-` may be missing on this machine. Without addresses the port stays closed.
 fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpListener>, ListenError> {
     let mut sockets = Vec::new();
     for name in bind.iter().take(ADDRESSES) {
@@ -179,7 +184,7 @@ fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpLis
             Err(error) => return Err(ListenError::Refused { address, error }),
         }
     }
-    if sockets.is_empty() { Err(ListenError::Nothing) } else { Ok(sockets) }
+    if sockets.is_empty() && !bind.is_empty() { Err(ListenError::Nothing) } else { Ok(sockets) }
 }
 
 /// Listens on all ports and on the Unix socket that the directives name. There must be at least one.
@@ -187,12 +192,22 @@ pub(in crate::server) fn listen_everywhere(
     config: &Config,
     registry: &Registry,
 ) -> Result<Vec<Listener>, ListenError> {
-    let mut listeners = Vec::new();
-    for port in ports(&config.settings) {
-        listeners.extend(listen(&config.settings, port, registry)?);
-    }
+    let mut listeners = listen_on_ports(&config.settings, registry)?;
     listeners.extend(listen_locally(config, registry)?);
-    if listeners.is_empty() { Err(ListenError::Nowhere) } else { Ok(listeners) }
+    match listeners.is_empty() {
+        true if config.settings.words("bind").is_empty() => Err(ListenError::Nothing),
+        true => Err(ListenError::Nowhere),
+        false => Ok(listeners),
+    }
+}
+
+/// Listens on all ports that the directives name.
+fn listen_on_ports(settings: &Settings, registry: &Registry) -> Result<Vec<Listener>, ListenError> {
+    let mut listeners = Vec::new();
+    for port in ports(settings) {
+        listeners.extend(listen(settings, port, registry)?);
+    }
+    Ok(listeners)
 }
 
 /// Listens on a port, on all addresses of `bind`.
@@ -286,12 +301,27 @@ impl Server {
         }
     }
 
-    /// Changes ports and certificates to those of these directives. Open connections stay.
+    /// Changes addresses, ports and certificates to those of these directives. Open connections stay.
     ///
     /// # Errors
     /// If a port cannot be opened, or certificates cannot be used. Nothing has changed then.
     pub(crate) fn change_ports(&mut self, settings: &Settings) -> Result<(), ChangeError> {
         let tls = self.tls.changed(settings, self.clock.unix_seconds())?;
+        if settings.words("bind") == self.config.settings.words("bind") {
+            self.open_other_ports(settings)?;
+        } else {
+            self.bind_anew(settings).map_err(ChangeError::Bind)?;
+        }
+        self.connections.port = u16::try_from(settings.number("port")).unwrap_or_default();
+        if let Some(tls) = tls {
+            let before = std::mem::replace(&mut self.tls, tls).mode();
+            self.follow_tls(before);
+        }
+        Ok(())
+    }
+
+    /// Opens the ports that these directives add, and then closes those that they no longer name.
+    fn open_other_ports(&mut self, settings: &Settings) -> Result<(), ListenError> {
         let (present, wanted) = (ports(&self.config.settings), ports(settings));
         let mut opened = Vec::new();
         for port in wanted.iter().filter(|port| !present.contains(port)) {
@@ -301,12 +331,23 @@ impl Server {
             .listeners
             .retain(|listener| listener.port().is_none_or(|port| wanted.contains(&port)));
         self.connections.listeners.extend(opened);
-        self.connections.port = u16::try_from(settings.number("port")).unwrap_or_default();
-        if let Some(tls) = tls {
-            let before = std::mem::replace(&mut self.tls, tls).mode();
-            self.follow_tls(before);
-        }
         Ok(())
+    }
+
+    /// Opens all ports on the addresses of these directives. Old and new addresses may overlap, so the old ones are closed
+    /// first, and opened again if the new ones fail.
+    fn bind_anew(&mut self, settings: &Settings) -> Result<(), ListenError> {
+        self.accept(); // connections that wait at an old address would be reset
+        self.connections.listeners.retain(|listener| listener.port().is_none());
+        let (opened, outcome) = match listen_on_ports(settings, self.poll.registry()) {
+            Ok(opened) => (Ok(opened), Ok(())),
+            Err(error) => (listen_on_ports(&self.config.settings, self.poll.registry()), Err(error)),
+        };
+        match opened {
+            Ok(opened) => self.connections.listeners.extend(opened),
+            Err(error) => warning!("The node has lost its ports, and needs another CONFIG SET bind: {error}"),
+        }
+        outcome
     }
 
     fn receive(&mut self, stream: TcpStream, peer: SocketAddr, port: Port) {
@@ -360,9 +401,9 @@ impl Server {
             return;
         }
         let user = if self.users.are_open() { User::Default } else { User::Nobody };
-        let key = match self.io_threads.is_empty() {
-            true => self.add_client(stream, peer, user),
-            false => self.add_lent(stream, peer, user),
+        let key = match self.io_threads.choose(stream.tcp.as_raw_fd()) {
+            None => self.add_client(stream, peer, user),
+            Some(lent) => Some(self.add_lent(stream, lent, peer, user)),
         };
         let Some(key) = key else { return };
         if let Some(client) = self.clients.get_mut(key) {
@@ -400,14 +441,15 @@ impl Server {
     }
 
     /// Turns a connection into a client that an I/O thread serves.
-    fn add_lent(&mut self, stream: Socket, peer: SocketAddr, user: User) -> Option<ClientKey> {
+    fn add_lent(&mut self, stream: Socket, lent: Lent, peer: SocketAddr, user: User) -> ClientKey {
         self.tune(&stream.tcp);
         let local = stream.tcp.local_addr().unwrap_or(peer);
         let id = self.clients.next_id();
-        let socket = Stream::Lent(self.io_threads.lend(self.clients.vacant_key(), id, stream)?);
+        self.io_threads.lend(&lent, self.clients.vacant_key(), id, stream);
+        let socket = Stream::Lent(lent);
         let key = self.clients.insert(Client::new(id, socket, peer, local, user, self.clock.instant));
         self.clients.queue_write(key); // which lets the thread read
-        Some(key)
+        key
     }
 
     fn tune(&self, stream: &TcpStream) {

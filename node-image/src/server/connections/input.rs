@@ -127,6 +127,15 @@ impl Client {
         if wanted > READ_CHUNK { wanted.min(LARGE_CHUNK) } else { READ_CHUNK }
     }
 
+    /// Lets the input grow to the end of a long argument, where doubling it would go beyond that.
+    fn reserve_argument(&mut self) {
+        let (end, room) = (self.parser.wanted(&self.input), self.input.capacity());
+        let start = self.request.args.last().map_or(0, |before| before.end);
+        if room > READ_CHUNK && (room + 1..=2 * room).contains(&end) && start <= end / 2 {
+            self.input.reserve_exact(end + READ_CHUNK - self.input.len());
+        }
+    }
+
     /// How many bytes an I/O thread may read from this client now; 0 for none. The limit is higher for a long request,
     /// because each further read involves two threads.
     pub(super) fn may_read(&self) -> usize {
@@ -279,6 +288,7 @@ impl Server {
     /// Reads once from the socket into the client's own input. Returns whether any data came.
     pub(in crate::server) fn fill_input(&mut self, key: ClientKey) -> bool {
         let Some(client) = self.clients.get_mut(key) else { return false };
+        client.reserve_argument();
         let (before, most) = (client.input.len(), client.next_read());
         let count = if most > READ_CHUNK {
             let mut input = std::mem::take(&mut client.input);
@@ -311,6 +321,8 @@ impl Server {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
             self.stats.query_limit_disconnections += 1;
             self.clients.doom(key);
+        } else if self.tunables.maxmemory_clients > 0 {
+            self.settle_memory(key);
         }
     }
 

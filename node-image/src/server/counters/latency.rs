@@ -13,6 +13,10 @@ pub struct Samples {
     pub kept: VecDeque<(u64, u64)>,
     /// The longest delay so far, in milliseconds.
     pub longest: u64,
+    /// The sum of all delays so far, in milliseconds.
+    pub sum: u64,
+    /// The number of all delays so far.
+    pub count: u64,
 }
 
 /// All delays above `latency-monitor-threshold`, by kind.
@@ -25,6 +29,8 @@ impl Latency {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let history = self.0.entry(event).or_default();
         history.longest = history.longest.max(millis);
+        history.sum = history.sum.saturating_add(millis);
+        history.count += 1;
         match history.kept.back_mut() {
             Some((seconds, longest)) if *seconds == unix_seconds => *longest = millis.max(*longest),
             _ => history.kept.push_back((unix_seconds, millis)),
@@ -58,6 +64,7 @@ mod tests {
         latency.note("fast-command", 1, ms(7));
         let history = &latency.0["command"];
         assert_eq!((history.kept.len(), history.longest), (SAMPLES, 30));
+        assert_eq!((history.sum, history.count), (50 + 998 * 5, 1000));
         assert_eq!(latency.reset(&[b"none"]), 0);
         assert_eq!(latency.reset(&[b"Command"]), 1);
         assert_eq!(latency.reset(&[]), 1);

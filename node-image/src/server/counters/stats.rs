@@ -15,6 +15,8 @@ pub struct Stats {
     pub rejected_connections: u64,
     /// Clients that were closed because all clients together took too much memory.
     pub evicted_clients: u64,
+    /// Scripts of `EVAL` that were forgotten to make way for others.
+    pub evicted_scripts: u64,
     /// Clients that were closed because a request was too large.
     pub query_limit_disconnections: u64,
     /// Clients that were closed because they did not read their replies.
@@ -115,6 +117,7 @@ impl Stats {
             http_minute: 0,
             rejected_connections: 0,
             evicted_clients: 0,
+            evicted_scripts: 0,
             query_limit_disconnections: 0,
             output_limit_disconnections: 0,
             commands: 0,

@@ -18,6 +18,13 @@ const RECENT: usize = 32;
 
 /// How many different errors are counted. Scripts can invent their own.
 const MOST_ERRORS: usize = 128;
+/// The codes of the node's own errors. They are counted however many others there are.
+#[rustfmt::skip] // One word a line would hide the rest of the file.
+const OWN_ERRORS: &[&str] = &[
+    "ASK", "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "LOADING", "MASTERDOWN", "MISCONF",
+    "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO", "NOREPLICAS", "NOSCRIPT", "OOM", "READONLY", "REDIRECT", "TRYAGAIN",
+    "UNCERTAIN", "WRONGPASS", "WRONGTYPE",
+];
 /// The longest code of an error, as in Redis. Texts without such a code count as `ERR`.
 const LONGEST_CODE: usize = 30;
 /// The name under which further errors are counted, as in Valkey.
@@ -33,6 +40,8 @@ pub struct Calls {
     /// How often the command ran, and replied with an error.
     pub failed: u64,
     timed: u64,
+    /// How many calls come before the next one that is timed.
+    untimed: u64,
     took: Duration,
     /// The distribution of durations in nanoseconds.
     times: Option<Box<Histogram<u64>>>,
@@ -117,12 +126,20 @@ impl Tally {
         self.errors_before = self.total_errors;
         let Some(calls) = self.of(spec) else { return false };
         calls.ran += 1;
-        calls.ran % TIMED == 1
+        let is_sample = calls.untimed == 0;
+        calls.untimed = if is_sample { TIMED - 1 } else { calls.untimed - 1 };
+        is_sample
+    }
+
+    /// Has the next call of each command timed.
+    pub(in crate::server) fn sample_next(&mut self) {
+        self.commands.iter_mut().for_each(|(_, calls)| calls.untimed = 0);
     }
 
     /// Adds the duration of a call.
     pub fn took(&mut self, spec: &CommandSpec, took: Duration) {
         if let Some(calls) = self.of(spec) {
+            calls.ran = calls.ran.max(1); // the counters may have been reset since the call began
             calls.timed += 1;
             calls.took += took;
         }
@@ -164,15 +181,24 @@ impl Tally {
         if std::mem::take(&mut self.raised) {
             return;
         }
-        self.total_errors += 1;
         let is_code = |word: &&str| {
             word.len() <= LONGEST_CODE && word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
         };
         let code = text.split_once(' ').map(|(word, _)| word).filter(is_code).unwrap_or("ERR");
-        let code = match self.errors.contains_key(code) || self.errors.len() < MOST_ERRORS {
-            true => code,
-            false => OTHER_ERRORS,
-        };
+        let fits = self.errors.contains_key(code) || self.errors.len() < MOST_ERRORS;
+        self.count_error(if fits || OWN_ERRORS.contains(&code) { code } else { OTHER_ERRORS });
+    }
+
+    /// Counts the error with which the present command ends the wait of another client's command.
+    pub(crate) fn interrupted(&mut self, command: &'static str, code: &str) {
+        let place = self.place(command);
+        self.commands.get_mut(place).into_iter().for_each(|(_, calls)| calls.rejected += 1);
+        self.errors_before += 1;
+        self.count_error(code);
+    }
+
+    fn count_error(&mut self, code: &str) {
+        self.total_errors += 1;
         *self.errors.entry(code.to_owned()).or_default() += 1;
     }
 
@@ -262,6 +288,8 @@ mod tests {
         }
         assert_eq!(tally.errors().len(), MOST_ERRORS + 1);
         assert_eq!(tally.errors()[OTHER_ERRORS], 1000 - MOST_ERRORS as u64);
+        tally.error("OOM no memory");
+        assert_eq!(tally.errors()["OOM"], 1);
         let mut tally = Tally::default();
         for text in [&*format!("{} long", "X".repeat(31)), "A\r\nrole:slave\r\nB said", "nothing"] {
             tally.error(text);

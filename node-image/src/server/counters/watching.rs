@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use kv_core::directive::{self, Kind};
+use kv_core::directive::{self, Directive, Kind};
 
 use crate::command::{Args, CommandSpec, Flags};
 use crate::server::{Client, ClientKey, Server};
@@ -71,7 +71,9 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
         }
         "config" => {
             let directive = || directive::lookup(args.text(index.checked_sub(1)?).ok()?);
-            index > 2 && index % 2 == 1 && directive().is_some_and(|directive| directive.kind == Kind::Secret)
+            let logs_in =
+                |directive: &Directive| directive.kind == Kind::Secret || directive.name == "masteruser";
+            index > 2 && index % 2 == 1 && directive().is_some_and(logs_in)
         }
         // They contain passwords, or hashes of them.
         "kv" => index > 1 && (args.is(1, "USERS") || args.is(1, "CONFIG")),
@@ -152,9 +154,8 @@ impl Server {
                 self.tally.track(spec, took);
             }
         }
-        if slow.held_up.is_some_and(|threshold| took >= threshold) && spec.name != "exec" {
-            let event = if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" };
-            self.counters.latency.note(event, self.clock.unix_ms / 1000, took);
+        if slow.held_up.is_some() && spec.name != "exec" {
+            self.note_delay(if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" }, took);
         }
         if slow.entries == 0 || slow.above.is_none_or(|above| took < above) || spec.name == "exec" {
             return; // the commands of a transaction are logged themselves
@@ -168,6 +169,13 @@ impl Server {
             (spec, args),
             u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
         );
+    }
+
+    /// Records for `LATENCY` that something has held the data thread up, if it took at least `latency-monitor-threshold`.
+    pub(in crate::server) fn note_delay(&mut self, event: &'static str, took: Duration) {
+        if self.tunables.slow.held_up.is_some_and(|threshold| took >= threshold) {
+            self.counters.latency.note(event, self.clock.unix_ms / 1000, took);
+        }
     }
 
     /// Adds a command to a log. `amount` is its microseconds or bytes.
@@ -190,6 +198,9 @@ impl Server {
             return;
         }
         let log = self.counters.log_mut(excess);
+        if most == 0 {
+            return log.entries.clear();
+        }
         log.entries.push_front(Slow {
             id: log.next_id,
             unix_seconds: self.clock.unix_ms / 1000,

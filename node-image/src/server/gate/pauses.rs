@@ -1,9 +1,9 @@
 //! Pauses: times in which requests are held. The end of each pause runs the held requests again.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::notice;
-use crate::server::{Blocked, Server};
+use crate::server::{Blocked, Ending, Server};
 
 /// A pause of writes for a hand-over.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +50,19 @@ impl Server {
     pub(crate) fn unpause_clients(&mut self) {
         self.gate.client_pause = None;
         self.retry_held();
+    }
+
+    /// The pause that `INFO` shows: its reason, whether it holds all commands, and the time that is left of it.
+    pub(crate) fn pause_in_effect(&self) -> Option<(&'static str, bool, Duration)> {
+        let ends = if let Ending::Draining(until) = self.ending { Some(until) } else { None };
+        let pauses = [
+            self.gate.client_pause.map(|pause| (pause.all, pause.until, "client_pause")),
+            self.gate.pause.map(|pause| (false, pause.until, "failover_in_progress")),
+            self.replication.failover().map(|_| (false, self.clock.instant, "failover_in_progress")),
+            ends.map(|until| (false, until, "shutdown_in_progress")),
+        ];
+        let (all, until, reason) = pauses.into_iter().flatten().max()?;
+        Some((reason, all, until.saturating_duration_since(self.clock.instant)))
     }
 
     /// Runs held requests again. Those that still have to wait are held again.

@@ -99,8 +99,7 @@ impl Server {
         let poll = Poll::new()?;
         let (sender, events) = mpsc::channel();
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let threads = usize::try_from(config.settings.number("io-threads")).unwrap_or(1);
-        let io_threads = IoThreads::start(threads.saturating_sub(1), &waker)?;
+        let io_threads = IoThreads::start(&config.settings, &waker)?;
         let mailbox = Mailbox { sender, waker };
         watch_signals(mailbox.clone())?;
         let shared = Arc::new(Shared::default());
@@ -143,6 +142,7 @@ impl Server {
             replication: Replication::new(clock),
             waits: Waits::default(),
             counters: Counters::new(clock),
+            process: super::Process::new(&config.settings),
             next_cron: clock.instant,
             random,
             tunables,
@@ -160,6 +160,7 @@ impl Server {
         server.load().inspect_err(|_| service::end(&server.config.settings))?;
         server.retune_eviction();
         server.take_first_role();
+        server.restore_oom_score();
         server.cron();
         notice!("Ready to accept connections tcp");
         if !server.config.settings.text("unixsocket").is_empty() {
@@ -218,6 +219,10 @@ impl Server {
         log::set_form(&self.config.settings);
         self.users.set_channels(crate::acl::gives_channels(&self.config));
         self.admit_if_open();
+        self.spread_clients();
+        if self.tunables.slow.tracks && !before.slow.tracks {
+            self.tally.sample_next();
+        }
     }
 }
 

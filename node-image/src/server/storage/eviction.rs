@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::command::events::Events;
+use crate::keyspace::Policy;
 use crate::server::Server;
 
 /// How many keys are evicted at a time. The others follow in the next ticks, and writes continue in between.
@@ -85,6 +86,14 @@ impl Server {
         if !self.is_over_maxmemory() || !self.may_originate() {
             return;
         }
+        let began = self.tunables.slow.held_up.map(|_| Instant::now());
+        self.evict_some(policy);
+        if let Some(began) = began {
+            self.note_delay("eviction-cycle", began.elapsed());
+        }
+    }
+
+    fn evict_some(&mut self, policy: Policy) {
         for _ in 0..MOST {
             let (samples, now) = (self.tunables.eviction_samples, self.clock.unix_ms);
             let evicted = self.keyspace.evict(policy, samples, now, &mut self.storage.eviction.pool);

@@ -87,7 +87,7 @@ impl Server {
         self.set_expiry_mode();
         let stale = 11_usize.saturating_sub(self.tunables.expire_effort as usize);
         let mut pace = std::mem::take(&mut self.storage.expiry);
-        let before = pace.left;
+        let (before, began) = (pace.left, Instant::now());
         let found = pace.slice(stale, Instant::now, || {
             let mut found = self.keyspace.expire_cycle(self.clock.unix_ms, STEP);
             let fields = self.keyspace.expire_fields(self.clock.unix_ms, STEP);
@@ -96,6 +96,7 @@ impl Server {
             found += fields;
             ExpirySearch { round, ..found }
         });
+        self.note_delay("expire-cycle", began.elapsed());
         let stats = &mut self.stats;
         stats.expiry_time += before - pace.left;
         stats.expiry_cut_short += u64::from(pace.goes_on && pace.left.is_zero());

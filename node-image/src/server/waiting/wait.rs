@@ -28,6 +28,11 @@ impl Server {
     /// Replies to WAIT or WAITAOF if the condition is fulfilled or the time is `over`. Returns whether there was a
     /// reply.
     fn answer_wait(&mut self, key: ClientKey, (offset, replicas, on_disk): Wait, over: bool) -> bool {
+        if on_disk == Some(true) && self.log.file().synced().is_none() {
+            self.unblock(key);
+            self.tell(key, "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
+            return true;
+        }
         let (count, local) = match on_disk {
             None => (self.acknowledged(offset), true),
             Some(_) => (self.acknowledged_on_disk(offset), self.has_on_disk(offset)),

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{Client, Kind, Session};
+use super::{Blocked, Client, Kind, Session};
 use crate::resp::Protocol;
 use crate::server::execution::pubsub::Scope;
 use crate::server::execution::transactions::Transaction;
@@ -15,12 +15,10 @@ impl Client {
         self.tracker().map_or(-1, |tracker| tracker.redirect.map_or(0, |(id, _)| id.cast_signed()))
     }
 
-    /// The line for this client. `dirty` says that a key which it watches has changed.
+    /// The letters of the client's flags; `N` for none. `dirty` says that a key which it watches has changed.
     #[must_use]
-    pub fn describe(&self, now: Instant, dirty: bool) -> String {
-        let session = self.session.as_deref();
-        let open = session.and_then(|session| session.transaction.as_ref());
-        let subscribed = |scope| session.map_or(0, |session| session.subscriptions.of(scope).len());
+    pub fn flags(&self, dirty: bool) -> String {
+        let open = self.session.as_ref().and_then(|session| session.transaction.as_ref());
         let flags = [
             ("S", matches!(self.kind, Kind::Replica(_))),
             ("M", self.is_parent()),
@@ -33,13 +31,30 @@ impl Client {
             ("B", self.tracker().is_some_and(|tracker| tracker.mode == Mode::Broadcast)),
             ("d", dirty),
             ("c", self.closing),
+            ("A", self.doomed),
             ("U", self.socket.is_some()),
             ("r", self.readonly),
             ("e", self.no_evict),
             ("T", self.no_touch),
+            ("i", matches!(self.kind, Kind::Import)),
+            ("E", matches!(self.kind, Kind::Export)),
         ];
         let flags: String = flags.into_iter().filter(|(_, holds)| *holds).map(|(flag, _)| flag).collect();
-        let flags = if flags.is_empty() { "N" } else { &flags };
+        if flags.is_empty() { "N".to_owned() } else { flags }
+    }
+
+    /// The number of commands that have ended. A command that waits was counted when it began.
+    fn ended_commands(&self) -> u64 {
+        self.commands.saturating_sub(self.blocked.is_some_and(|blocked| blocked != Blocked::Pause).into())
+    }
+
+    /// The line for this client. `dirty` says that a key which it watches has changed.
+    #[must_use]
+    pub fn describe(&self, now: Instant, dirty: bool) -> String {
+        let session = self.session.as_deref();
+        let open = session.and_then(|session| session.transaction.as_ref());
+        let subscribed = |scope| session.map_or(0, |session| session.subscriptions.of(scope).len());
+        let flags = self.flags(dirty);
         let capa = self.capabilities();
         format!(
             "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={} \
@@ -63,7 +78,7 @@ impl Client {
             self.request.memory(),
             open.map_or(0, Transaction::bytes),
             self.pending(),
-            self.output.capacity(),
+            self.pending(),
             self.memory(),
             if self.wants_write { "rw" } else { "r" },
             self.last_command,
@@ -74,7 +89,7 @@ impl Client {
             self.lib_version,
             self.input_bytes,
             self.output_bytes,
-            self.commands,
+            self.ended_commands(),
         )
     }
 }

@@ -16,10 +16,11 @@ mod thread;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use kv_core::directive::Settings;
 use mio::{Poll, Token, Waker};
 
 use self::post::Post;
@@ -101,26 +102,41 @@ struct Worker {
 /// All I/O threads. There are none with `io-threads 1`.
 pub(in crate::server) struct IoThreads {
     workers: Vec<Worker>,
+    /// How many of the threads get clients. The others were needed for a higher `io-threads`, and sleep.
+    used: usize,
     post: Arc<Post<Haul>>,
     /// Hauls that have arrived, but whose requests did not run yet.
     hauls: VecDeque<Haul>,
     arrived: Vec<Haul>,
 }
 
+/// How many I/O threads the directives ask for. `io-threads` counts the data thread, too.
+fn wanted(settings: &Settings) -> usize {
+    usize::try_from(settings.number("io-threads")).unwrap_or(1).saturating_sub(1)
+}
+
 impl IoThreads {
-    /// Starts the I/O threads. `count` includes the data thread, which `waker` wakes.
-    pub(in crate::server) fn start(count: usize, waker: &Arc<Waker>) -> io::Result<Self> {
+    /// Starts the threads of `io-threads`. `waker` wakes the data thread.
+    pub(in crate::server) fn start(settings: &Settings, waker: &Arc<Waker>) -> io::Result<Self> {
         let post = Arc::new(Post::new(Arc::clone(waker)));
-        let start = |index| {
+        let used = wanted(settings);
+        let mut threads =
+            Self { workers: Vec::new(), used, post, hauls: VecDeque::new(), arrived: Vec::new() };
+        threads.grow(used)?;
+        Ok(threads)
+    }
+
+    /// Starts threads until there are `count`.
+    fn grow(&mut self, count: usize) -> io::Result<()> {
+        for index in self.workers.len()..count {
             let poll = Poll::new()?;
             let orders = Arc::new(Post::new(Arc::new(Waker::new(poll.registry(), WAKER)?)));
-            let thread = IoThread::new(index, poll, Arc::clone(&orders), Arc::clone(&post));
+            let thread = IoThread::new(index, poll, Arc::clone(&orders), Arc::clone(&self.post));
             let name = format!("kv-io-{}", index + 1);
             let handle = std::thread::Builder::new().name(name).spawn(move || thread.run())?;
-            Ok(Worker { post: orders, orders: Orders::default(), clients: 0, handle })
-        };
-        let workers = (0..count).map(start).collect::<io::Result<_>>()?;
-        Ok(Self { workers, post, hauls: VecDeque::new(), arrived: Vec::new() })
+            self.workers.push(Worker { post: orders, orders: Orders::default(), clients: 0, handle });
+        }
+        Ok(())
     }
 
     /// Whether there are no I/O threads.
@@ -133,14 +149,19 @@ impl IoThreads {
         self.is_empty() || (self.hauls.is_empty() && self.post.may_sleep())
     }
 
-    /// Lends a socket to the thread with the fewest clients.
-    pub(in crate::server) fn lend(&mut self, key: ClientKey, id: u64, stream: Socket) -> Option<Lent> {
-        let (thread, worker) =
-            self.workers.iter_mut().enumerate().min_by_key(|(_, worker)| worker.clients)?;
-        let fd = stream.tcp.as_raw_fd();
-        worker.clients += 1;
-        worker.orders.list.push(Order::Take(key, id, stream));
+    /// The record for a socket that the thread with the fewest clients is to get. `None` if no thread gets clients.
+    pub(in crate::server) fn choose(&self, fd: RawFd) -> Option<Lent> {
+        let used = self.workers.iter().take(self.used);
+        let (thread, _) = used.enumerate().min_by_key(|(_, worker)| worker.clients)?;
         Some(Lent { thread, fd, in_flight: 0, reads: false, awaited: false, returns: false })
+    }
+
+    /// Lends a socket to the thread that was chosen for it.
+    pub(in crate::server) fn lend(&mut self, lent: &Lent, key: ClientKey, id: u64, stream: Socket) {
+        if let Some(worker) = self.workers.get_mut(lent.thread) {
+            worker.clients += 1;
+            worker.orders.list.push(Order::Take(key, id, stream));
+        }
     }
 
     /// Orders a thread to write these bytes, and then to read up to `may_read` bytes, unless it may already read. With

@@ -1,8 +1,11 @@
 //! The data thread's side of clients whose sockets are with I/O threads.
 
+use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::time::Instant;
 
+use kv_core::directive::Settings;
 use mio::{Interest, Token};
 
 use super::thread::{News, Part};
@@ -13,6 +16,39 @@ use crate::server::{ClientKey, Kind, Server};
 use crate::tls::Socket;
 
 impl Server {
+    /// Starts the threads that these directives need in addition. They get no clients yet.
+    ///
+    /// # Errors
+    /// If the system refuses a thread.
+    pub(crate) fn start_io_threads(&mut self, settings: &Settings) -> io::Result<()> {
+        self.io_threads.grow(super::wanted(settings))
+    }
+
+    /// Applies a changed `io-threads`. Threads that are no longer wanted return their clients, and the data thread lends its own.
+    pub(in crate::server) fn spread_clients(&mut self) {
+        let wanted = super::wanted(&self.config.settings).min(self.io_threads.workers.len());
+        if std::mem::replace(&mut self.io_threads.used, wanted) == wanted {
+            return;
+        }
+        for key in self.clients.keys_where(|client| matches!(client.kind, Kind::Normal)) {
+            self.lend_own(key);
+            self.clients.queue_write(key);
+        }
+    }
+
+    /// Lends the socket of a client that the data thread serves, unless that thread is in the middle of writing to it.
+    fn lend_own(&mut self, key: ClientKey) {
+        let Some(client) = self.clients.get_mut(key).filter(|client| !client.wants_write) else { return };
+        let Stream::Own(stream) = &mut client.stream else { return };
+        let Some(lent) = self.io_threads.choose(stream.tcp.as_raw_fd()) else { return };
+        if self.poll.registry().deregister(&mut stream.tcp).is_ok()
+            && let Stream::Own(stream) = std::mem::replace(&mut client.stream, Stream::Lent(lent))
+            && let Some(lent) = client.stream.lent()
+        {
+            self.io_threads.lend(lent, key, client.id, stream);
+        }
+    }
+
     /// Runs the requests that I/O threads have read.
     pub(in crate::server) fn execute_hauls(&mut self) {
         if self.io_threads.is_empty() {
@@ -102,7 +138,7 @@ impl Server {
         let count = sendable.min(lent.room());
         let bytes = client.output.get(client.written..client.written + count).unwrap_or_default();
         let more = sendable > count || client.closing;
-        if matches!(client.kind, Kind::Replica(_)) {
+        if matches!(client.kind, Kind::Replica(_)) || lent.thread >= self.io_threads.used {
             self.io_threads.call_back(lent, key, bytes);
         } else {
             self.io_threads.serve(lent, key, bytes, may_read, more);

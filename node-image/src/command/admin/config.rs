@@ -1,0 +1,208 @@
+//! CONFIG: shows and changes the directives of a running node.
+
+use kv_core::directive::{self, Change, DIRECTIVES, Directive, Effect, Kind, Settings, Value};
+
+use super::values;
+use crate::command::{Args, CommandError, CommandResult, help};
+use crate::persist::pace;
+use crate::server::{ClientKey, Server, Tally};
+
+/// Directives with which a client could have the node overwrite other files (`enable-protected-configs`).
+const PROTECTED: [&str; 2] = ["dir", "dbfilename"];
+
+pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    match args.at(1).to_ascii_lowercase().as_slice() {
+        b"get" if args.len() >= 3 => get(server, key, args),
+        b"set" if args.len() >= 4 && args.len().is_multiple_of(2) => {
+            let mut pairs = Vec::new();
+            for index in (2..args.len()).step_by(2) {
+                pairs.push((args.text(index)?, args.text(index + 1)?));
+            }
+            if server.is_executing(key)
+                && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case("appendonly"))
+            {
+                return Err(CommandError::text(
+                    "ERR CONFIG SET appendonly is not allowed inside a transaction",
+                ));
+            }
+            set_by_user(server, key, &pairs)?;
+            server.reply(key).ok();
+            Ok(())
+        }
+        b"resetstat" if args.len() == 2 => {
+            server.stats.reset();
+            server.refusals.reset_counts();
+            server.tally = Tally::default();
+            server.keyspace.reset_lazyfreed();
+            server.log.file_mut().reset_stats();
+            server.reply(key).ok();
+            Ok(())
+        }
+        b"help" => help::reply(&mut server.reply(key), args.len(), help::CONFIG),
+        b"rewrite" if args.len() == 2 => rewrite(server, key),
+        b"get" | b"set" | b"resetstat" | b"rewrite" => {
+            let name = String::from_utf8_lossy(args.at(1)).to_lowercase();
+            Err(CommandError::Arity(format!("config|{name}")))
+        }
+        _ => Err(help::unknown(args)),
+    }
+}
+
+fn rewrite(server: &mut Server, key: ClientKey) -> CommandResult {
+    if server.routing.is_managed() {
+        return Err(CommandError::text(
+            "ERR CONFIG REWRITE not allowed: this node has its directives from its KvCluster (spec.config)",
+        ));
+    }
+    // With cluster support, the parent is in the file of nodes instead.
+    let link = server.replication.link().filter(|_| !server.tunables.cluster_enabled);
+    let parent = link.map(|link| link.address.clone());
+    let users = server
+        .users
+        .directives(&server.config)
+        .map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    server.config.rewrite(parent, users).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    crate::notice!("CONFIG REWRITE executed with success.");
+    server.reply(key).ok();
+    Ok(())
+}
+
+fn get(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    let mut found: Vec<(&str, String)> = Vec::new();
+    let is_limited = server.clients.get(key).is_some_and(|client| client.limited_user().is_some());
+    let lines = |directive: &&Directive| matches!(directive.kind, Kind::Lines { .. });
+    for directive in DIRECTIVES.iter().filter(|directive| !lines(directive)) {
+        for name in std::iter::once(&directive.name).chain(directive.aliases) {
+            let wanted = |pattern: &&[u8]| {
+                let is_named = pattern.eq_ignore_ascii_case(name.as_bytes());
+                let is_found =
+                    || crate::command::glob::glob_match(&pattern.to_ascii_lowercase(), name.as_bytes());
+                is_named || (!pace::DIRECTIVES.contains(name) && is_found())
+            };
+            if args.from(2).iter().any(wanted) {
+                // The operator gives a managed node credentials for other servers. Clients may not see them.
+                let logs_in = directive.name == "masterauth" || directive.name.starts_with("kv-source-");
+                // The password of the cluster would give all rights to a user that has only some.
+                let is_above = is_limited && directive.kind == Kind::Secret;
+                let hidden = (logs_in || is_above) && server.routing.is_managed();
+                let value = server.config.settings.get(directive.name).map(ToString::to_string);
+                let value = value.filter(|_| !hidden);
+                found.push((name, value.unwrap_or_default()));
+            }
+        }
+    }
+    found.sort_unstable();
+    let mut reply = server.reply(key);
+    reply.map(found.len());
+    for (name, value) in found {
+        reply.bulk(name.as_bytes());
+        reply.bulk(value.as_bytes());
+    }
+    Ok(())
+}
+
+fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> CommandResult {
+    let managed = server.routing.is_managed();
+    for (name, text) in pairs {
+        let Some(directive) = directive::lookup(name) else { continue };
+        if managed && directive.set_by == directive::SetBy::Operator {
+            return Err(failed(name, "it is set by the operator of this node's KvCluster"));
+        }
+        let is_protected = PROTECTED.contains(&directive.name) && server.config.settings.text(name) != *text;
+        if is_protected && !server.enables("enable-protected-configs", key) {
+            return Err(failed(name, "can't set protected config"));
+        }
+    }
+    set_directives(server, pairs.iter().copied())?;
+    let given = |name: &str| directive::lookup(name).is_some_and(|d| server.given.contains_key(d.name));
+    if pairs.iter().any(|(name, _)| given(name)) {
+        // The operator's directives may be overwritten now. Without the digest it sends them again.
+        server.config_digest.clear();
+    }
+    Ok(())
+}
+
+fn failed(name: &str, why: &str) -> CommandError {
+    CommandError::text(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
+}
+
+/// Sets several directives. If one of them is wrong, none is set.
+///
+/// # Errors
+/// If a directive is unknown, cannot be changed at run time, or its value is wrong.
+pub(crate) fn set_directives<'a>(
+    server: &mut Server,
+    pairs: impl Iterator<Item = (&'a str, &'a str)>,
+) -> CommandResult {
+    let mut changes: Vec<(&'static Directive, Value)> = Vec::new();
+    let mut named = Vec::new();
+    for (name, text) in pairs {
+        let directive = directive::lookup(name).ok_or_else(|| {
+            CommandError::text(format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))
+        })?;
+        if named.contains(&directive.name) {
+            return Err(failed(name, "duplicate parameter"));
+        }
+        named.push(directive.name);
+        let value = values::parse(directive, text).map_err(|why| failed(name, &why))?;
+        if server.config.settings.get(directive.name) == Some(&value) {
+            continue;
+        }
+        if !is_live(server, directive) {
+            return Err(failed(name, "can't set immutable config"));
+        }
+        changes.push((directive, value));
+    }
+    prepare(server, &changes)?;
+    for (directive, value) in changes {
+        let shown = if directive.kind == Kind::Secret { "(hidden)".to_owned() } else { value.to_string() };
+        let nothing = if directive.effect == Effect::None { ", which has no effect" } else { "" };
+        crate::notice!("Directive {} is now {shown}{nothing}", directive.name);
+        server.config.settings.set(directive, value);
+    }
+    server.apply_settings();
+    let wants_aof = named.contains(&"appendonly") && server.config.settings.bool("appendonly");
+    if wants_aof && server.storage.loading().is_none() && server.log.file().synced().is_none() {
+        let off = directive::lookup("appendonly").into_iter();
+        off.for_each(|directive| server.config.settings.set(directive, Value::Bool(false)));
+        return Err(failed("appendonly", "Unable to turn on AOF. Check server logs."));
+    }
+    Ok(())
+}
+
+/// Whether this node can change a directive while it runs.
+fn is_live(server: &Server, directive: &Directive) -> bool {
+    match directive.name {
+        // The operator restarts a managed node for these. After a restart, the node would look for the append-only file
+        // according to its original directives.
+        "appendonly" | "io-threads" => !server.routing.is_managed(),
+        // The other nodes of a cluster know this one by its address.
+        "bind" | "port" | "tls-port" | "tls-cluster" => !server.tunables.cluster_enabled,
+        _ => directive.change == Change::Live,
+    }
+}
+
+/// Takes the steps of a change that the system can refuse. If it refuses one, the node stays as it was.
+fn prepare(server: &mut Server, changes: &[(&'static Directive, Value)]) -> CommandResult {
+    let mut wanted: Settings = server.config.settings.clone();
+    changes.iter().for_each(|(directive, value)| wanted.set(directive, value.clone()));
+    let first = |is: fn(&str) -> bool| changes.iter().map(|(one, _)| one.name).find(|name| is(name));
+    let refused = |name: &str, error: &dyn std::error::Error| failed(name, &error.to_string());
+    let file = first(|name| name == "dbfilename");
+    let lock =
+        file.map(|name| server.lock_snapshot(&wanted).map_err(|error| refused(name, &error))).transpose()?;
+    if let Some(name) = first(|name| name == "io-threads") {
+        server.start_io_threads(&wanted).map_err(|error| refused(name, &error))?;
+    }
+    if let Some(name) = first(|name| name.starts_with("oom-score-adj")) {
+        server.set_oom_score(&wanted).map_err(|error| refused(name, &error))?;
+    }
+    if let Some(name) = first(|name| name == "bind" || name == "port" || name.starts_with("tls-"))
+        && let Err(error) = server.change_ports(&wanted)
+    {
+        server.restore_oom_score();
+        return Err(refused(name, &error));
+    }
+    lock.into_iter().for_each(|lock| server.keep_snapshot_lock(lock));
+    Ok(())
+}

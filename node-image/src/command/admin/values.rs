@@ -1,0 +1,91 @@
+//! The values of `CONFIG SET`. A wrong one is refused in the words of Redis and Valkey, which tools look for.
+
+use kv_core::directive::{self, Directive, Kind, Problem, Value};
+
+/// The value that `text` gives a directive, or why it is refused.
+pub(super) fn parse(directive: &Directive, text: &str) -> Result<Value, String> {
+    let value = directive::parse_value(directive, &[text])
+        .map_err(|problem| objection(directive.kind, text, &problem))?;
+    match (directive.name, &value) {
+        ("latency-tracking-info-percentiles", Value::Words(words)) => {
+            words.iter().map(|word| percentile(word)).collect::<Result<_, _>>().map(Value::Words)
+        }
+        _ => Ok(value),
+    }
+}
+
+/// A percentile in its shortest form.
+fn percentile(word: &str) -> Result<String, String> {
+    match word.parse::<f64>() {
+        Ok(percent) if (0.0..=100.0).contains(&percent) => Ok(percent.to_string()),
+        Ok(_) => {
+            Err("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]".to_owned())
+        }
+        Err(_) => Err("Invalid latency-tracking-info-percentiles parameters".to_owned()),
+    }
+}
+
+fn objection(kind: Kind, text: &str, problem: &Problem) -> String {
+    let between = |min: i64, max: i64| format!("argument must be between {min} and {max} inclusive");
+    let is_percentage = || text.strip_suffix('%').is_some_and(|number| number.parse::<u64>().is_ok());
+    match kind {
+        Kind::Bool => "argument must be 'yes' or 'no'".to_owned(),
+        Kind::Integer { min, max } if text.parse::<i64>().is_ok() => between(min, max),
+        Kind::Integer { .. } => "argument couldn't be parsed into an integer".to_owned(),
+        Kind::MemoryFrom(min) if directive::parse_memory(text).is_some() => {
+            between(min.cast_signed(), i64::MAX)
+        }
+        Kind::Memory | Kind::MemoryFrom(_) => "argument must be a memory value".to_owned(),
+        Kind::MemoryOrPercent if is_percentage() => {
+            "percentage argument must be less or equal to 100".to_owned()
+        }
+        Kind::MemoryOrPercent => "argument must be a memory or percent value".to_owned(),
+        Kind::Enum(choices) | Kind::SomeOf(choices) => {
+            format!("argument(s) must be one of the following: {}", choices.join(", "))
+        }
+        Kind::SavePoints => "Invalid save parameters".to_owned(),
+        Kind::EventFlags => "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned(),
+        Kind::OutputLimits => format!("{} in buffer limit configuration.", wrong_limit(text, problem)),
+        _ => problem.to_string(),
+    }
+}
+
+/// The part of `client-output-buffer-limit` that is wrong.
+fn wrong_limit(text: &str, problem: &Problem) -> &'static str {
+    let is_class = |word: &str| {
+        ["normal", "replica", "slave", "pubsub"].iter().any(|class| word.eq_ignore_ascii_case(class))
+    };
+    match problem {
+        Problem::WrongNumberOfArguments { .. } => "Wrong number of arguments",
+        _ if text.split_ascii_whitespace().step_by(4).all(is_class) => {
+            "Error in hard, soft or soft_seconds setting"
+        }
+        _ => "Invalid client class specified",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_value_is_told_what_is_wrong_with_it() {
+        for (name, text, expected) in [
+            ("port", "x", "couldn't be parsed into an integer"),
+            ("port", "70000", "between 0 and 65535 inclusive"),
+            ("proto-max-bulk-len", "1", "between 1048576 and"),
+            ("proto-max-bulk-len", "1x", "a memory value"),
+            ("maxmemory-clients", "300%", "less or equal to 100"),
+            ("appendfsync", "x", "following: always, everysec, no"),
+            ("client-output-buffer-limit", "normal 0", "Wrong number"),
+            ("client-output-buffer-limit", "normal 0 0 0 master 0 0 0", "Invalid client class"),
+            ("client-output-buffer-limit", "normal 0 0 x", "soft_seconds"),
+            ("latency-tracking-info-percentiles", "50 nan", "between [0.0,100.0]"),
+            ("latency-tracking-info-percentiles", "50 x", "Invalid"),
+            ("dbfilename", "../x", "without a path"),
+        ] {
+            let why = parse(directive::lookup(name).unwrap(), text).unwrap_err();
+            assert!(why.contains(expected), "{name} {text}: {why}");
+        }
+    }
+}

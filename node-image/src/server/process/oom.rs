@@ -1,0 +1,90 @@
+//! `oom-score-adj`: tells the kernel how soon to end this process when memory is short.
+
+use std::io;
+
+use kv_core::directive::Settings;
+
+use crate::server::Server;
+use crate::warning;
+
+const FILE: &str = "/proc/self/oom_score_adj";
+
+/// The kernel takes scores from the negative of this up to this.
+const LIMIT: i32 = 1000;
+
+/// Why the score stays as it was.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScoreError {
+    #[error("oom-score-adj-values takes three numbers, whose values must be between -2000 and 2000")]
+    Values,
+    #[error("Failed to set current oom_score_adj: {0}; only a privileged process may lower its score")]
+    System(#[from] io::Error),
+}
+
+/// The state of the adjustment.
+#[derive(Debug, Default)]
+pub(super) struct Score {
+    /// The score before the adjustment; `None` while there is no adjustment.
+    original: Option<i32>,
+    /// Whether the node was a replica when the score was last set.
+    as_replica: bool,
+}
+
+/// The value of `oom-score-adj-values` for a role.
+fn value_for(settings: &Settings, is_replica: bool) -> Result<i32, ScoreError> {
+    let parse =
+        |word: &String| word.parse::<i32>().ok().filter(|value| (-2 * LIMIT..=2 * LIMIT).contains(value));
+    match settings.words("oom-score-adj-values").iter().map(parse).collect::<Vec<_>>().as_slice() {
+        [Some(master), Some(replica), Some(_)] => Ok(if is_replica { *replica } else { *master }),
+        _ => Err(ScoreError::Values),
+    }
+}
+
+fn read() -> io::Result<i32> {
+    std::fs::read_to_string(FILE)?.trim().parse().map_err(io::Error::other)
+}
+
+impl Score {
+    fn set(&mut self, settings: &Settings, is_replica: bool) -> Result<(), ScoreError> {
+        self.as_replica = is_replica;
+        let (mode, value) = (settings.text("oom-score-adj"), value_for(settings, is_replica)?);
+        let original = match self.original {
+            None if mode == "no" => return Ok(()),
+            None => read()?,
+            Some(original) => original,
+        };
+        let score = match mode {
+            "no" => original,
+            "absolute" => value,
+            _ => original + value,
+        };
+        std::fs::write(FILE, score.clamp(-LIMIT, LIMIT).to_string())?;
+        self.original = (mode != "no").then_some(original);
+        Ok(())
+    }
+}
+
+impl Server {
+    /// Sets the score that these directives give the node's role.
+    ///
+    /// # Errors
+    /// If the values are wrong, or the kernel refuses the score.
+    pub(crate) fn set_oom_score(&mut self, settings: &Settings) -> Result<(), ScoreError> {
+        self.process.score.set(settings, self.replication.link().is_some())
+    }
+
+    /// Sets the score of the present directives. A failure is only logged.
+    pub(crate) fn restore_oom_score(&mut self) {
+        if let Err(error) = self.process.score.set(&self.config.settings, self.replication.link().is_some()) {
+            warning!("{error}");
+        }
+    }
+
+    /// Periodic work: lets the score follow the node's role.
+    pub(in crate::server) fn tend_oom_score(&mut self) {
+        let score = &self.process.score;
+        if score.original.is_some() && score.as_replica != self.replication.link().is_some() {
+            self.restore_oom_score();
+        }
+    }
+}
