@@ -6,6 +6,7 @@
 
 pub mod command;
 pub mod keyspace;
+mod murmur;
 pub mod rdb;
 pub mod resp;
 

@@ -146,7 +146,14 @@ impl Thread {
     fn line_for(&mut self, parcel: &Parcel) -> Result<&mut Line, Failure> {
         let present = self.line.take().filter(|line| line.login == parcel.login);
         let mut line = match present {
-            Some(line) => line,
+            Some(mut line) => {
+                // The target may have another password by now.
+                if let Some(login) = &line.login {
+                    line.connection.set_timeout(parcel.timeout).map_err(|_| Failure::Broken(CONNECTING))?;
+                    line.connection.call(&login.words())?;
+                }
+                line
+            }
             None => {
                 let login = parcel.login.clone();
                 let address = Address { hosts: vec![self.address.clone()], login, tls: parcel.tls.clone() };

@@ -6,13 +6,17 @@ use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::Expire;
 use crate::keyspace::value::Bloom;
-use crate::keyspace::value::bloom::{BloomError, Plan};
+use crate::keyspace::value::bloom::{BloomError, Plan, Scheme};
+use crate::rdb::{bloom_header, bloom_of_header, decode_bloom};
 
 data_commands! { Bloom;
     "bf.add" 3 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", add, "Adds an item to a Bloom filter, which is created if it does not exist.";
     "bf.madd" -3 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", madd, "Adds items to a Bloom filter, which is created if it does not exist.";
     "bf.insert" -2 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", insert, "Adds items to a Bloom filter, which may be created with the given properties.";
     "bf.reserve" -4 [WRITE DENYOOM FAST] KeySpec::FIRST, "8.0.0", reserve, "Creates an empty Bloom filter.";
+    "bf.load" 3 [WRITE DENYOOM] KeySpec::FIRST, "8.0.0", load, "Creates a Bloom filter from the form that valkey-bloom has in its files.";
+    "bf.loadchunk" 4 [WRITE DENYOOM] KeySpec::FIRST, "8.0.0", loadchunk, "Restores a part of a Bloom filter that BF.SCANDUMP has given.";
+    "bf.scandump" 3 [READONLY] KeySpec::FIRST, "8.0.0", scandump, "Returns a Bloom filter part by part.";
     "bf.exists" 3 [READONLY FAST] KeySpec::FIRST, "8.0.0", exists, "Returns whether an item may have been added to a Bloom filter.";
     "bf.mexists" -3 [READONLY FAST] KeySpec::FIRST, "8.0.0", mexists, "Returns whether items may have been added to a Bloom filter.";
     "bf.card" 2 [READONLY FAST] KeySpec::FIRST, "8.0.0", card, "Returns the number of items that were added to a Bloom filter.";
@@ -65,8 +69,12 @@ fn expansion(word: &[u8]) -> Result<u32, CommandError> {
     number(word).filter(|factor| *factor > 0).ok_or(CommandError::text("ERR bad expansion"))
 }
 
-/// The properties that the directives give a new filter.
+/// The properties that the directives give a new filter. Only RedisBloom replicates a new filter without a seed. Its
+/// filters get the same bits here, and so the same on all nodes.
 fn usual(ctx: &mut Ctx<'_>) -> Plan {
+    if ctx.settings.obeys {
+        return Plan { scheme: Scheme::Redis, ..Plan::default() };
+    }
     let mut plan = ctx.keyspace.tuning().bloom;
     if ctx.keyspace.tuning().random_seeds {
         ctx.random.fill(&mut plan.seed);
@@ -85,7 +93,7 @@ fn add_items(
     let (at, most) = (ctx.at(), most_bytes(ctx));
     let created = match ctx.keyspace.read::<Bloom>(at, key)? {
         Some(_) => None,
-        None => Some(plan.ok_or_else(not_found)?),
+        None => Some(plan.ok_or_else(not_found)?.as_asked()),
     };
     if let Some(plan) = created {
         ctx.keyspace.insert(at, key, Bloom::new(plan, most)?.into(), Expire::Never);
@@ -114,7 +122,7 @@ fn add_items(
 }
 
 fn replicate_creation(ctx: &mut Ctx<'_>, key: &[u8], plan: &Plan, items: &[&[u8]]) {
-    let Plan { capacity, error_rate, expansion, tightening, seed } = plan;
+    let Plan { capacity, error_rate, expansion, tightening, seed, .. } = plan;
     let growth = if *expansion == 0 { "NONSCALING".to_owned() } else { format!("EXPANSION {expansion}") };
     let options = format!("CAPACITY {capacity} ERROR {error_rate} TIGHTENING {tightening} {growth} SEED");
     let mut words: Vec<&[u8]> = vec![b"BF.INSERT", key];
@@ -139,7 +147,9 @@ fn reply_outcomes(ctx: &mut Ctx<'_>, outcomes: &[Result<bool, BloomError>]) {
 
 fn add(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let plan = usual(ctx);
-    let is_new = add_items(ctx, args.at(1), Some(plan), args.from(2))?.pop().transpose()?;
+    let outcome = add_items(ctx, args.at(1), Some(plan), args.from(2))?.pop();
+    // RedisBloom replicates the command even if it has refused the item.
+    let is_new = outcome.filter(|it| !(ctx.settings.obeys && *it == Err(BloomError::Full))).transpose()?;
     ctx.reply.one_or_zero(is_new == Some(true));
     Ok(())
 }
@@ -172,6 +182,69 @@ fn reserve(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// `BF.LOAD key filter`
+fn load(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (at, key) = (ctx.at(), args.at(1));
+    if ctx.keyspace.read::<Bloom>(at, key)?.is_some() {
+        return Err(CommandError::text("BUSYKEY Target key name already exists."));
+    }
+    let bloom = decode_bloom(args.at(2)).ok_or(CommandError::text("ERR bloom object decoding failed"))?;
+    if bloom.memory() > most_bytes(ctx) {
+        return Err(BloomError::TooLarge.into());
+    }
+    ctx.keyspace.insert(at, key, bloom.into(), Expire::Never);
+    ctx.effects.changed(1);
+    ctx.reply.ok();
+    Ok(())
+}
+
+/// The position of BF.SCANDUMP and BF.LOADCHUNK. The header ends at 1, and each chunk as many later as it has bytes.
+fn position(args: Args<'_>) -> Result<usize, CommandError> {
+    let position = args.integer(2).map_err(|_| CommandError::text("ERR Second argument must be numeric"))?;
+    Ok(usize::try_from(position).unwrap_or(usize::MAX))
+}
+
+/// `BF.SCANDUMP key position`
+fn scandump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    /// The most bytes of a chunk.
+    const CHUNK: usize = 1 << 20;
+    let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
+    let (next, chunk) = match position(args)? {
+        0 => (1, bloom_header(bloom)),
+        from => bloom.read(from - 1, CHUNK).map(|chunk| (from + chunk.len(), chunk)).unwrap_or_default(),
+    };
+    ctx.reply.array(2);
+    ctx.reply.count(next);
+    ctx.reply.bulk(&chunk);
+    Ok(())
+}
+
+/// `BF.LOADCHUNK key position chunk`
+fn loadchunk(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let (at, key, end, chunk, most) = (ctx.at(), args.at(1), position(args)?, args.at(3), most_bytes(ctx));
+    let bad = || CommandError::text("ERR received bad data");
+    match ctx.keyspace.read::<Bloom>(at, key)? {
+        None if end == 1 => {
+            let bloom =
+                bloom_of_header(chunk, most).filter(|bloom| bloom.memory() <= most).ok_or_else(bad)?;
+            ctx.keyspace.insert(at, key, bloom.into(), Expire::Never);
+        }
+        None => return Err(not_found()),
+        Some(bloom) => {
+            let offset = end.checked_sub(chunk.len() + 1).ok_or_else(bad)?;
+            let room =
+                bloom.room_at(offset).ok_or(CommandError::text("ERR invalid offset - no link found"))?;
+            if chunk.len() > room {
+                return Err(CommandError::text("ERR invalid chunk - Too big for current filter"));
+            }
+            ctx.keyspace.modify(at, key, |bloom: &mut Bloom| bloom.write(offset, chunk))?;
+        }
+    }
+    ctx.effects.changed(1);
+    ctx.reply.ok();
+    Ok(())
+}
+
 /// `BF.INSERT key [option ...] [ITEMS item ...]`
 fn insert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (mut plan, mut creates, mut wanted) = (usual(ctx), true, None);
@@ -183,7 +256,10 @@ fn insert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             b"error" => plan.error_rate = rate(value()?, "error rate")?,
             b"tightening" => plan.tightening = rate(value()?, "tightening ratio")?,
             b"expansion" => plan.expansion = expansion(value()?)?,
-            b"seed" => plan.seed = value()?.try_into().map_err(|_| CommandError::text("ERR invalid seed"))?,
+            b"seed" => {
+                plan.seed = value()?.try_into().map_err(|_| CommandError::text("ERR invalid seed"))?;
+                plan.scheme = Scheme::Valkey;
+            }
             b"validatescaleto" => wanted = Some(capacity(value()?)?),
             b"nonscaling" => plan.expansion = 0,
             b"nocreate" => creates = false,

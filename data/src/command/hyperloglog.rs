@@ -2,10 +2,16 @@
 //! same bytes as in Redis: a header and 2^14 registers. The registers take 6 bits each (dense), or are stored as runs
 //! of equal registers (sparse).
 
+use std::cell::RefCell;
+use std::hash::BuildHasher;
+
+use foldhash::quality::RandomState;
+
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::Expire;
 use crate::keyspace::value::Str;
+use crate::murmur::murmur;
 
 data_commands! { HyperLogLog;
     "pfadd" -2 [WRITE DENYOOM FAST] KeySpec::FIRST, "2.8.9", pfadd, "Adds elements to a HyperLogLog key. Creates the key if it doesn't exist.";
@@ -23,6 +29,8 @@ const RANK_BITS: u32 = 64 - INDEX_BITS;
 /// The header: `HYLL`, the encoding, three unused bytes, and eight bytes for the last count.
 const HEADER: usize = 16;
 const MAGIC: &[u8] = b"HYLL";
+/// The place of the last count in the header.
+const COUNT_AT: usize = 8;
 /// The highest bit of this byte says that the last count is out of date.
 const STALE_AT: usize = 15;
 const STALE: u8 = 0x80;
@@ -51,18 +59,74 @@ impl<'a> Sketch<'a> {
     }
 
     fn registers(self) -> Result<Registers, CommandError> {
+        let mut registers = vec![0; REGISTERS];
+        self.merge_into(&mut registers).map(|()| registers)
+    }
+
+    /// Raises each of these registers to the value that the sketch has for it.
+    fn merge_into(self, highest: &mut [u8]) -> CommandResult {
         match self {
-            Self::Dense(body) => Ok((0..REGISTERS).map(|index| dense_register(body, index)).collect()),
-            Self::Sparse(body) => {
-                let mut registers = Vec::with_capacity(REGISTERS);
-                for (value, len) in Runs(body) {
-                    // Two bytes can stand for all registers. So damaged data must not be able to claim more memory.
-                    registers.resize((registers.len() + len).min(REGISTERS + 1), value);
+            Self::Dense(body) => {
+                for (four, bytes) in highest.as_chunks_mut::<4>().0.iter_mut().zip(body.as_chunks::<3>().0) {
+                    let ([a, b, c, d], [e, f, g, h]) = (*four, unpacked(*bytes));
+                    *four = [a.max(e), b.max(f), c.max(g), d.max(h)];
                 }
-                if registers.len() == REGISTERS { Ok(registers) } else { Err(corrupt()) }
+                Ok(())
+            }
+            Self::Sparse(body) => {
+                let mut rest = highest;
+                for (value, len) in Runs(body) {
+                    let run = rest.split_off_mut(..len).ok_or_else(corrupt)?;
+                    if value > 0 {
+                        run.iter_mut().for_each(|register| *register = value.max(*register));
+                    }
+                }
+                if rest.is_empty() { Ok(()) } else { Err(corrupt()) }
             }
         }
     }
+
+    /// The estimated number of elements.
+    fn count(self) -> Result<u64, CommandError> {
+        Ok(match self {
+            Self::Dense(body) => {
+                estimate_of(histogram(body.as_chunks::<3>().0.iter().copied().map(unpacked)))
+            }
+            Self::Sparse(body) => estimate_of(runs_of(body)?.into_iter()),
+        })
+    }
+}
+
+/// The four registers in three bytes of the dense form.
+fn unpacked([a, b, c]: [u8; 3]) -> [u8; 4] {
+    [a & 63, (a >> 6 | b << 2) & 63, (b >> 4 | c << 4) & 63, c >> 2]
+}
+
+/// The latest counts, by the hash of their strings. Redis writes a count into the header, which makes PFCOUNT a write.
+/// Here it stays a read, and a string that has not changed is not counted again all the same.
+struct Counts {
+    hasher: RandomState,
+    known: [Option<(u64, u64)>; 256],
+}
+
+impl Counts {
+    fn of(&mut self, bytes: &[u8]) -> Result<u64, CommandError> {
+        let sketch = Sketch::of(bytes)?;
+        let stored = bytes.get(COUNT_AT..).and_then(|rest| rest.first_chunk::<8>());
+        if let Some(count) = stored.filter(|[.., last]| last & STALE == 0) {
+            return Ok(u64::from_le_bytes(*count));
+        }
+        let hash = self.hasher.hash_one(bytes);
+        match self.known.get_mut(usize::from(hash as u8)) {
+            Some(Some((known, count))) if *known == hash => Ok(*count),
+            Some(place) => Ok(place.insert((hash, sketch.count()?)).1),
+            None => sketch.count(),
+        }
+    }
+}
+
+thread_local! {
+    static COUNTS: RefCell<Counts> = RefCell::new(Counts { hasher: RandomState::default(), known: [None; 256] });
 }
 
 fn corrupt() -> CommandError {
@@ -170,40 +234,40 @@ fn sparse_of(runs: &[Run], most: usize) -> Option<Vec<u8>> {
 
 fn dense(registers: &[u8]) -> Vec<u8> {
     let mut bytes = header(true);
-    for four in registers.chunks(4) {
-        let bits = four.iter().rev().fold(0, |bits, register| bits << 6 | u32::from(*register));
-        bytes.extend(bits.to_le_bytes().iter().take(3));
+    bytes.resize(DENSE_LEN, 0);
+    let body = bytes.get_mut(HEADER..).unwrap_or_default().as_chunks_mut::<3>().0;
+    for (three, [a, b, c, d]) in body.iter_mut().zip(registers.as_chunks::<4>().0) {
+        *three = [a | b << 6, b >> 2 | c << 4, c >> 4 | d << 2];
     }
     bytes
 }
 
-/// `MurmurHash64A` by Austin Appleby, with the seed of Redis.
-fn hash(element: &[u8]) -> u64 {
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    let (words, rest) = element.as_chunks::<8>();
-    let mut hash = 0xadc8_3b19 ^ (element.len() as u64).wrapping_mul(FACTOR);
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let last = rest.iter().rev().fold(0, |last, byte| last << 8 | u64::from(*byte));
-        hash = (hash ^ last).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
-    hash ^ hash >> 47
-}
-
 /// The register that an element chooses, and the element's rank: the position of the first bit that is set.
 fn place(element: &[u8]) -> (usize, u8) {
-    let hash = hash(element);
+    const SEED: u64 = 0xadc8_3b19;
+    let hash = murmur(SEED, element);
     let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
     (hash as usize % REGISTERS, rank as u8)
 }
 
 /// The number of elements that registers stand for.
 fn estimate(registers: &[u8]) -> u64 {
-    estimate_of(registers.iter().map(|register| (*register, 1)))
+    estimate_of(histogram(registers.as_chunks::<4>().0.iter().copied()))
+}
+
+/// For each value, the number of registers that have it.
+fn histogram(registers: impl Iterator<Item = [u8; 4]>) -> impl Iterator<Item = Run> {
+    // Neighbours are often equal. Each of four has its own counts, so that no increment waits for the one before.
+    let mut counts = [[0_u16; 4]; 64];
+    for four in registers {
+        for (lane, value) in four.into_iter().enumerate() {
+            if let Some(count) = counts.get_mut(usize::from(value & 63)).and_then(|lanes| lanes.get_mut(lane))
+            {
+                *count += 1;
+            }
+        }
+    }
+    (0..64).zip(counts).map(|(value, lanes)| (value, lanes.into_iter().map(usize::from).sum()))
 }
 
 /// The number of elements, by Otmar Ertl's estimator (arXiv:1702.01284, algorithm 6).
@@ -317,18 +381,16 @@ fn merged(ctx: &mut Ctx<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), Comman
         let Some(bytes) = ctx.keyspace.read_str(at, key)? else { continue };
         let sketch = Sketch::of(bytes)?;
         any_dense |= matches!(sketch, Sketch::Dense(_));
-        let registers = sketch.registers()?;
-        highest.iter_mut().zip(registers).for_each(|(highest, register)| *highest = register.max(*highest));
+        sketch.merge_into(&mut highest)?;
     }
     Ok((highest, any_dense))
 }
 
 fn pfcount(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let count = match args.len() {
-        2 => match ctx.keyspace.read_str(ctx.at(), args.at(1))?.map(Sketch::of).transpose()? {
+        2 => match ctx.keyspace.read_str(ctx.at(), args.at(1))? {
             None => 0,
-            Some(Sketch::Sparse(body)) => estimate_of(runs_of(body)?.into_iter()),
-            Some(sketch) => estimate(&sketch.registers()?),
+            Some(bytes) => COUNTS.with_borrow_mut(|counts| counts.of(bytes))?,
         },
         _ => estimate(&merged(ctx, args.from(1))?.0),
     };
@@ -459,6 +521,21 @@ mod tests {
             assert_eq!(Some(&bytes), sparse(&registers, 3000).as_ref());
             runs = runs_of(&bytes[HEADER..]).unwrap();
         }
+    }
+
+    #[test]
+    fn a_count_is_that_of_the_present_registers_in_either_form() {
+        let counted = |bytes: &[u8]| COUNTS.with_borrow_mut(|counts| counts.of(bytes)).unwrap();
+        for registers in [after(100), after(101), after(100)] {
+            let expected = estimate(&registers);
+            assert_eq!(
+                [counted(&dense(&registers)), counted(&sparse(&registers, 3000).unwrap())],
+                [expected; 2]
+            );
+        }
+        let mut counted_by_redis = dense(&after(100));
+        counted_by_redis[COUNT_AT..HEADER].copy_from_slice(&7_u64.to_le_bytes());
+        assert_eq!(counted(&counted_by_redis), 7);
     }
 
     #[test]

@@ -149,7 +149,7 @@ impl KeySpec {
             Self::Streams => {
                 let mut index = 1;
                 while index < args.len() && !args.is(index, "STREAMS") {
-                    let has_value = args.is(index, "BLOCK") || args.is(index, "COUNT");
+                    let has_value = ["BLOCK", "COUNT", "CLAIM"].iter().any(|word| args.is(index, word));
                     index += if args.is(index, "GROUP") { 3 } else { 1 + usize::from(has_value) };
                 }
                 let words = args.len().saturating_sub(index + 1);

@@ -3,30 +3,50 @@
 //! ```text
 //! arrays | expansion | error rate | tightening | seed is random | (head and bits | capacity)... | items of the last | end
 //! ```
+//!
+//! Filters that come from RedisBloom keep the form of that module ([`redis_blooms`]).
 
 use std::io::BufRead;
 use std::sync::Arc;
 
-use super::RdbError;
 use super::source::Source;
 use super::writer::push_length;
+use super::{RdbError, redis_blooms};
 use crate::keyspace::value::Bloom;
-use crate::keyspace::value::bloom::{Layer, Plan};
+use crate::keyspace::value::bloom::{Layer, Plan, Scheme};
 
 /// The id of the module's type: `bloomfltr` in nine characters of six bits, and the version 1 in ten bits.
 pub(super) const ID: u64 = 0x6e5a_2899_f96d_ac01;
 
 /// The types of a module's items.
-const END: u8 = 0;
-const UNSIGNED: u8 = 2;
-const DOUBLE: u8 = 4;
-const STRING: u8 = 5;
+pub(super) const END: u8 = 0;
+pub(super) const UNSIGNED: u8 = 2;
+pub(super) const DOUBLE: u8 = 4;
+pub(super) const STRING: u8 = 5;
 
 /// The head of an array: its version, the number of bytes in 8 bytes, of probes in 4, and the seed.
 const HEAD: usize = 1 + 8 + 4 + 32;
 const HEAD_VERSION: u8 = 1;
 
-fn push_unsigned(out: &mut Vec<u8>, number: u64) {
+/// The id of the module's type that a filter is written as.
+pub(super) fn id_of(bloom: &Bloom) -> u64 {
+    match bloom.plan().scheme {
+        Scheme::Valkey => ID,
+        Scheme::Redis => redis_blooms::ID,
+    }
+}
+
+pub(super) fn push_double(out: &mut Vec<u8>, number: f64) {
+    out.push(DOUBLE);
+    out.extend_from_slice(&number.to_le_bytes());
+}
+
+/// Takes the bytes of a number from the front.
+pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+pub(super) fn push_unsigned(out: &mut Vec<u8>, number: u64) {
     out.push(UNSIGNED);
     push_length(out, usize::try_from(number).unwrap_or(usize::MAX));
 }
@@ -34,13 +54,14 @@ fn push_unsigned(out: &mut Vec<u8>, number: u64) {
 /// The bytes of a filter behind the id, in blocks. Those with bits are shared with the filter.
 #[must_use]
 pub fn bloom_blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
+    if bloom.plan().scheme == Scheme::Redis {
+        return redis_blooms::blocks(bloom);
+    }
     let (plan, mut blocks, mut out) = (bloom.plan(), Vec::new(), Vec::new());
     push_unsigned(&mut out, bloom.layers().len() as u64);
     push_unsigned(&mut out, plan.expansion.into());
-    for rate in [plan.error_rate, plan.tightening] {
-        out.push(DOUBLE);
-        out.extend_from_slice(&rate.to_le_bytes());
-    }
+    push_double(&mut out, plan.error_rate);
+    push_double(&mut out, plan.tightening);
     push_unsigned(&mut out, 1);
     for layer in bloom.layers() {
         out.push(STRING);
@@ -60,7 +81,7 @@ pub fn bloom_blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
 }
 
 /// Reads the type of an item, which must be `wanted`.
-fn expect<R: BufRead>(source: &mut Source<R>, wanted: u8) -> Result<&mut Source<R>, RdbError> {
+pub(super) fn expect<R: BufRead>(source: &mut Source<R>, wanted: u8) -> Result<&mut Source<R>, RdbError> {
     if source.length()? == u64::from(wanted) {
         Ok(source)
     } else {
@@ -83,7 +104,11 @@ pub(super) fn bloom<R: BufRead>(
         expect(source, STRING)?.string(text)?;
         let capacity = expect(source, UNSIGNED)?.length()?;
         let Some((seed, layer)) = layer(text, capacity) else { return Ok(None) };
-        if plan.get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed }).seed != seed {
+        if plan
+            .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
+            .seed
+            != seed
+        {
             return Ok(None);
         }
         layers.push(layer);
@@ -100,4 +125,35 @@ fn layer(text: &[u8], capacity: u64) -> Option<([u8; 32], Layer)> {
     let (seed, bits) = rest.split_first_chunk()?;
     let layer = Layer::of(bits, u32::from_le_bytes(*probes), capacity)?;
     (u64::from_le_bytes(*bytes) == bits.len() as u64).then_some((*seed, layer))
+}
+
+/// Reads a filter in the form of `BF.LOAD`, in which valkey-bloom writes it to append-only files. Returns `None` if it
+/// is not valid. Numbers have their lowest byte first.
+///
+/// ```text
+/// version | expansion | error rate | tightening | seed is random | arrays | (length | head and bits | items | capacity)...
+/// ```
+pub(crate) fn decode_bloom(bytes: &[u8]) -> Option<Bloom> {
+    const VERSION: u8 = 1;
+    let rest = &mut bytes.strip_prefix(&[VERSION])?;
+    let expansion = u32::from_le_bytes(take(rest)?);
+    let (error_rate, tightening) = (f64::from_le_bytes(take(rest)?), f64::from_le_bytes(take(rest)?));
+    take::<1>(rest)?;
+    let (mut plan, mut layers, mut in_last) = (None, Vec::new(), 0);
+    for _ in 0..u64::from_le_bytes(take(rest)?) {
+        let len = usize::try_from(u64::from_le_bytes(take(rest)?)).ok()?;
+        let text = rest.split_off(..len)?;
+        in_last = u64::from_le_bytes(take(rest)?);
+        let capacity = u64::from_le_bytes(take(rest)?);
+        let (seed, layer) = layer(text, capacity)?;
+        if plan
+            .get_or_insert(Plan { capacity, error_rate, expansion, tightening, seed, scheme: Scheme::Valkey })
+            .seed
+            != seed
+        {
+            return None;
+        }
+        layers.push(layer);
+    }
+    Bloom::of(plan?, layers, in_last).filter(|_| rest.is_empty())
 }

@@ -11,6 +11,7 @@ mod lzf;
 pub mod pace;
 mod packed;
 mod reader;
+mod redis_blooms;
 mod source;
 mod streams;
 mod writer;
@@ -24,10 +25,12 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use kv_core::id::Epoch;
 
 pub use blooms::bloom_blocks;
+pub(crate) use blooms::decode_bloom;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{Loaded, load, load_after};
 pub use reader::{Content, Item, read};
+pub(crate) use redis_blooms::{bloom_header, bloom_of_header};
 pub use writer::{Piece, RdbWriter};
 
 /// The version that is written unless fields of hashes expire. It is the oldest one with every other type and field that we

@@ -239,9 +239,11 @@ pub(super) fn collection<R: BufRead>(
 ) -> Result<Value, RdbError> {
     let corrupt =
         |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
+    let module = if kind == kind::MODULE { source.length()? } else { 0 };
     let mut value = match kind {
-        kind::MODULE if source.length()? == blooms::ID => {
-            let bloom = blooms::bloom(source, text)?;
+        kind::MODULE if [blooms::ID, super::redis_blooms::ID].contains(&module) => {
+            let read = if module == blooms::ID { blooms::bloom } else { super::redis_blooms::bloom };
+            let bloom = read(source, text)?;
             return bloom
                 .map(Value::from)
                 .ok_or_else(|| corrupt(source, "the parts of a Bloom filter do not fit"));

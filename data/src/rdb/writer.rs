@@ -117,7 +117,7 @@ impl Piece {
             }
             ValueRef::Stream(value) => self.stream(value),
             ValueRef::Bloom(value) => {
-                self.number(blooms::ID);
+                self.number(blooms::id_of(value));
                 blooms::bloom_blocks(value).iter().for_each(|block| self.bytes.extend_from_slice(block));
             }
         }
@@ -237,7 +237,7 @@ impl RdbWriter {
         head.out.length(match entry.value {
             ValueRef::Str { bytes, .. } => bytes.len(),
             ValueRef::Stream(stream) => stream.nodes().len(),
-            ValueRef::Bloom(_) => usize::try_from(blooms::ID).unwrap_or(usize::MAX),
+            ValueRef::Bloom(bloom) => usize::try_from(blooms::id_of(bloom)).unwrap_or(usize::MAX),
             collection => collection.elements(),
         });
         head

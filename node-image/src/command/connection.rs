@@ -229,7 +229,7 @@ fn reset(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
         client.protocol = Protocol::Resp2;
         client.readonly = false;
         client.knows_cluster = false;
-        (client.no_evict, client.no_touch) = (false, false);
+        (client.no_evict, client.no_touch, client.import_source) = (false, false, false);
         client.replies = Replies::Sent;
         client.name.clear();
     }
@@ -338,8 +338,11 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             clients::unblock(server, key, args)?;
         }
         b"help" => help::reply(&mut server.reply(key), args.len(), help::CLIENT)?,
-        b"no-evict" | b"no-touch" => {
+        b"no-evict" | b"no-touch" | b"import-source" => {
             arity(args.len() == 3)?;
+            if subcommand == b"import-source" && !server.tunables.data.imports && !args.is(2, "off") {
+                return Err(CommandError::text("ERR Server is not in import mode"));
+            }
             if !args.is(2, "on") && !args.is(2, "off") {
                 return Err(CommandError::Syntax);
             }
@@ -347,7 +350,8 @@ fn client(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             if let Some(client) = server.clients.get_mut(key) {
                 match subcommand.as_slice() {
                     b"no-evict" => client.no_evict = on,
-                    _ => client.no_touch = on,
+                    b"no-touch" => client.no_touch = on,
+                    _ => client.import_source = on,
                 }
             }
             server.reply(key).ok();

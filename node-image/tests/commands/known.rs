@@ -20,19 +20,21 @@ pub enum Kind {
 /// The server, how the names of the commands begin, a word that the command has, how the server's reply begins, and how
 /// ours does.
 const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
-    // An empty text is the number 0 for Redis, and no number for Valkey.
+    // An empty text is the number 0 for Redis 7, and no number for Valkey.
     (Valkey, "SORT", "", "-ERR One or more scores can't be converted", ""),
     // Valkey finds no last entry if the newest ID is that of none.
     (Valkey, "XREAD", "+", "*-1", "*["),
     (Valkey, "XREAD", "+", "_", "%["),
     (Redis7, "GEO", "", "-ERR could not decode requested zset member", "-ERR member "),
     (Redis7, "GEO", "", "-ERR exactly one of BYRADIUS and BYBOX", "-ERR exactly one of BYRADIUS, BYBOX and"),
+    (Redis7, "B", "", "-ERR timeout is negative", "-ERR timeout is out of range"),
     (Redis7, "XREAD", "", "-ERR Unbalanced XREAD list", "-ERR Unbalanced 'xread"),
     // Valkey, and so the node, refuses these arguments before it looks for keys.
     (Redis7, "GETEX", "", "", "-ERR invalid expire time"),
     (Redis7, "GETEX", "", "", "-ERR value is not an integer"),
     (Redis7, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis7, "", "", "", "-ERR invalid cursor"),
+    (Redis8, "SORT", "", "-ERR One or more scores can't be converted", ""),
     (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis8, "", "", "", "-ERR invalid cursor"),
     // It has more fields, and does not record the gaps that trimming with ACKED leaves.
@@ -70,6 +72,8 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
     match name {
         // They take a key with this name for the option.
         "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
+        // Redis gives two replies to a digest of the wrong length and GET.
+        "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),
         // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
         _ if name.starts_with('Z') && name.contains("RANGE") => {
             command.windows(2).any(|pair| pair[0] == b"LIMIT" && pair[1].starts_with(b"-"))

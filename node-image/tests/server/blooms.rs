@@ -31,6 +31,105 @@ fn filters_are_created_filled_and_described() {
     expect(&Process::node(&[]), script);
 }
 
+#[test]
+fn directives_give_new_filters_and_hyperloglogs_their_properties() {
+    let script = r#"CONFIG SET bf.bloom-capacity 7 bf.bloom-fp-rate 0.25 bf.bloom-expansion 3 bf.bloom-tightening-ratio 0.75 -> +OK
+        CONFIG SET bf.bloom-memory-usage-limit 300 bf.bloom-use-random-seed no -> +OK
+        BF.ADD a x -> :1
+        BF.INFO a -> *[+Capacity :7 +Size :267 +Number of filters :1 +Number of items inserted :1 +Error rate "0.25" +Expansion rate :3 +Tightening ratio "0.75" +Max scaled capacity :7]
+        BF.ADD b x -> :1
+        BF.RESERVE c 0.01 1000 -> -ERR operation exceeds bloom object memory limit
+        PFADD p a -> :1
+        PFDEBUG ENCODING p -> +sparse
+        CONFIG SET hll-sparse-max-bytes 20 -> +OK
+        PFADD p b -> :1
+        PFDEBUG ENCODING p -> +dense
+        PFCOUNT p -> :2"#;
+    let node = Process::node(&[]);
+    expect(&node, script);
+    let dump = |key| node.run::<Vec<u8>>(&["DUMP", key]).unwrap();
+    assert_eq!(dump("a"), dump("b"), "both have the same seed");
+}
+
+#[test]
+fn a_filter_is_loaded_from_the_form_that_valkey_bloom_writes_to_its_files() {
+    // The bits are those of the crate bloomfilter for this seed and four items.
+    let seed: Vec<u8> = (0..32).map(|index| b'a' + index % 26).collect();
+    let bits = [0, 12, 129, 15, 200, 8, 128, 4, 1, 8, 3, 28];
+    let array = [&[1][..], &12_u64.to_le_bytes(), &7_u32.to_le_bytes(), &seed, &bits].concat();
+    let head =
+        [&[1][..], &2_u32.to_le_bytes(), &0.01_f64.to_le_bytes(), &0.5_f64.to_le_bytes(), &[0]].concat();
+    let numbers = |numbers: [u64; 2]| numbers.map(u64::to_le_bytes).concat();
+    let whole = [head, numbers([1, array.len() as u64]), array, numbers([4, 10])].concat();
+    let node = Process::node(&[]);
+    let mut connection = node.connect();
+    let mut load = |bytes: &[u8]| redis::cmd("BF.LOAD").arg("b").arg(bytes).exec(&mut connection);
+    assert!((0..whole.len()).all(|len| load(&whole[..len]).is_err()), "a part is no filter");
+    load(&whole).unwrap();
+    assert_eq!(load(&whole).unwrap_err().code(), Some("BUSYKEY"));
+    expect(&node, "BF.MEXISTS b one eight..8 two -> *[:1 :1 :0]\nBF.CARD b -> :4\nBF.INFO b CAPACITY -> :10");
+}
+
+/// What RedisBloom in Redis 8.8 dumps after `BF.RESERVE b 0.01 2` and `BF.MADD b one two three`.
+const OF_REDIS: &[u8] = b"\x07\x810\x16\xe5\xa2\x89\xbe\xf8\x04\x02\x03\x02\x02\x02\x05\x02\x02\x02\x02\x04{\x14\xaeG\xe1zt?\x02\x08\
+    \x04\xe9\x86/\xb25\x0e&@\x02@@\x02\x00\x05\x08\x10\x01a\x12D$\x88\x82\x02\x02\x02\x04\x04{\x14\xaeG\xe1zd?\x02\t\x04J\xf7\xd4\x9e\
+    \xde\xf0(@\x02@@\x02\x00\x05\x08\x00\x00\x00\x00 \x00\x00\x00\x02\x01\x00\x0e\x00\xb1\xac\x12\xd9\x93\xaf~\xbd";
+
+/// The value in the payload of a key, without version and checksum.
+fn value_of(node: &Process, key: &str) -> Vec<u8> {
+    let payload: Vec<u8> = node.run(&["DUMP", key]).unwrap();
+    payload[..payload.len() - 10].to_vec()
+}
+
+#[test]
+fn filters_of_redis_are_read_and_built_from_its_commands_bit_for_bit() {
+    let mut node = Process::node(&[]);
+    node.kill();
+    // RedisBloom writes commands as they came, also those that it refuses.
+    let commands = [
+        "BF.RESERVE b 0.01 2",
+        "BF.MADD b one two three",
+        "BF.RESERVE c 0.01 1 NONSCALING",
+        "BF.ADD c 1",
+        "BF.ADD c 2",
+    ];
+    let mut file = Vec::new();
+    for command in commands {
+        kv_node::resp::encode(&mut file, &command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    std::fs::write(std::path::Path::new(node.arg("--dir")).join("appendonly.aof"), file).unwrap();
+    node.restart_with(&["--appendonly", "yes"]);
+    redis::cmd("RESTORE").arg("restored").arg(0).arg(OF_REDIS).exec(&mut node.connect()).unwrap();
+    expect(&node, "BF.MEXISTS restored one two three four -> *[:1 :1 :1 :0]\nBF.CARD c -> :1");
+    for key in ["b", "restored"] {
+        assert_eq!(value_of(&node, key), OF_REDIS[..OF_REDIS.len() - 10], "{key}");
+    }
+}
+
+#[test]
+fn filters_of_both_kinds_are_copied_in_chunks() {
+    let node = Process::node(&[]);
+    let mut connection = node.connect();
+    redis::cmd("RESTORE").arg("theirs").arg(0).arg(OF_REDIS).exec(&mut connection).unwrap();
+    let () = node
+        .run(&["BF.INSERT", "ours", "CAPACITY", "1", "TIGHTENING", "0.3", "ITEMS", "1", "2", "3"])
+        .unwrap();
+    for (key, copy) in [("theirs", "first"), ("ours", "second")] {
+        let mut position = 0;
+        while let (next @ 1.., chunk) =
+            node.run::<(u64, Vec<u8>)>(&["BF.SCANDUMP", key, &position.to_string()]).unwrap()
+        {
+            let mut load = |chunk: &[u8]| {
+                redis::cmd("BF.LOADCHUNK").arg(copy).arg(next).arg(chunk).exec(&mut connection)
+            };
+            assert!(load(&[&chunk[..], b"x"].concat()).is_err(), "a chunk that is too long");
+            load(&chunk).unwrap();
+            position = next;
+        }
+        assert_eq!(value_of(&node, copy), value_of(&node, key));
+    }
+}
+
 /// Makes a filter that has grown, one that is full, and one that snapshots take in parts. `name` begins their keys.
 fn fill(node: &Process, name: &str) {
     let mut client = Wire::connect(node);

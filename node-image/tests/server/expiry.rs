@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use crate::support::wire::{Wire, expect};
 use crate::support::{Process, Run, until};
 use redis::Connection;
 
@@ -66,4 +67,67 @@ fn others_are_served_while_many_expire() {
     });
     // Each number that was seen is a turn of this client between two slices.
     assert!(seen.len() > 20, "served {} times only: {seen:?}", seen.len());
+}
+
+#[test]
+fn commands_that_meet_expired_keys_remove_them() {
+    let script = r#"DEBUG SET-ACTIVE-EXPIRE 0 -> +OK
+        MSETEX 2 a 1 b 1 PXAT 1 -> :1
+        SCAN 0 MATCH a -> *["0" *[]]
+        DBSIZE -> :1
+        RANDOMKEY -> $-1
+        DBSIZE -> :0
+        SET a 1 -> +OK
+        SET a 2 PXAT 1 GET -> "1"
+        DBSIZE -> :0"#;
+    expect(&Process::node(&["--enable-debug-command", "yes"]), script);
+}
+
+#[test]
+fn during_an_import_only_its_source_sees_expired_keys_and_only_writes_remove_them() {
+    let script = r#"CLIENT IMPORT-SOURCE ON -> -ERR Server is not in import mode
+        CONFIG SET import-mode yes -> +OK
+        SET a 1 PXAT 1 -> +OK
+        SET b 1 PXAT 1 -> +OK
+        GET a -> $-1
+        SCAN 0 -> *["0" *[]]
+        INCR b -> :1
+        CONFIG SET maxmemory-policy allkeys-random maxmemory 1 -> +OK
+        DBSIZE -> :2
+        CONFIG SET maxmemory 0 -> +OK
+        CLIENT IMPORT-SOURCE ON -> +OK
+        INCR a -> :2
+        RESET -> +RESET
+        GET a -> $-1
+        DBSIZE -> :2
+        CONFIG SET import-mode no -> +OK"#;
+    let node = Process::node(&[]);
+    expect(&node, script);
+    until("the expired key is removed", || node.info("expired_keys") == "2");
+}
+
+#[test]
+fn a_writable_replica_removes_its_own_expired_keys_and_not_those_of_its_master() {
+    let master = Process::node(&["--enable-debug-command", "yes"]);
+    let replica =
+        Process::node(&["--replicaof", "127.0.0.1", &master.port_text(), "--replica-read-only", "no"]);
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    expect(&master, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nMSETEX 1 theirs 1 PXAT 1 -> :1");
+    let mut client = Wire::connect(&replica);
+    until("the replica has the key", || client.run("DBSIZE") == ":1");
+    expect(&replica, "SET own 1 PX 1 -> +OK\nSET lasting 1 EX 100000 -> +OK");
+    until("its own key is removed", || replica.info("expired_keys") == "1");
+    assert_eq!((client.run("DBSIZE"), replica.info("slave_expires_tracked_keys")), (":2".into(), "1".into()));
+}
+
+#[test]
+fn a_client_that_waits_gets_nothing_from_a_key_that_expired_within_its_transaction() {
+    let node = Process::node(&["--enable-debug-command", "yes"]);
+    let (mut writer, mut reader) = (Wire::connect(&node), Wire::connect(&node));
+    reader.send(&["BLPOP", "k", "0"]);
+    until("the client waits", || node.info("blocked_clients") == "1");
+    for command in ["MULTI", "RPUSH k late", "PEXPIRE k 1", "DEBUG SLEEP 0.01", "EXEC", "RPUSH k fresh"] {
+        writer.run(command);
+    }
+    assert_eq!(reader.read(), r#"*["k" "fresh"]"#);
 }

@@ -65,6 +65,27 @@ fn a_field_is_hidden_until_it_is_removed_and_a_replica_gets_the_same_result() {
     assert_eq!(master.info("expired_fields"), "3");
 }
 
+#[test]
+fn expired_fields_are_overwritten_without_the_loss_of_their_key() {
+    let master = Process::node(&[&DEBUG[..], &["--notify-keyspace-events", "Khg"]].concat());
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    let (mut writer, mut reader, mut events) =
+        (Wire::connect(&master), Wire::connect(&replica), Wire::connect(&master));
+    writer.run("DEBUG SET-ACTIVE-EXPIRE 0");
+    writer.run("HSETEX h PX 1 FIELDS 2 a old b old");
+    until("the fields have expired", || writer.run("HGETALL h") == "*[]");
+    events.run("SUBSCRIBE __keyspace@0__:h");
+    assert_eq!([writer.run("HSET h a 1 a 2"), writer.run("HSETNX h b 3")], [":1", ":1"]);
+    until("the replica has the new values", || reader.run("HMGET h a b") == r#"*["2" "3"]"#);
+    writer.run("HSETEX h PXAT 1 FIELDS 3 a 1 b 1 c 1");
+    until("the key has gone", || reader.run("EXISTS h") == ":0");
+    for event in ["hexpired", "hset", "hexpired", "hset", "hset", "hexpire", "hexpired", "del"] {
+        assert_eq!(events.read(), format!(r#"*["message" "__keyspace@0__:h" "{event}"]"#));
+    }
+    assert_eq!(master.info("expired_fields"), "5");
+}
+
 /// Makes a small hash, and one that snapshots take in parts.
 fn fill(node: &Process) {
     let mut client = Wire::connect(node);

@@ -60,6 +60,27 @@ fn additions_of_redis_8_and_valkey_9_are_replicated_as_older_commands() {
         DELEX a IFNE 3 -> :0
         DELEX a IFEQ 3 -> :1
         DELEX b -> :1
+        SET x x -> +OK
+        DIGEST x -> "eaf06c6480b2cd11"
+        DIGEST none -> $-1
+        SET x y IFDEQ eaf0 GET -> -ERR must be exactly 16 hexadecimal characters
+        SET x y IFDNE eaf06c6480b2cd11 -> $-1
+        SET x y IFDEQ EAF06C6480B2CD11 -> +OK
+        DELEX x IFDEQ eaf06c6480b2cd11 -> :0
+        DELEX x IFDNE eaf06c6480b2cd11 -> :1
+        XADD t 1 f v -> "1-0"
+        XADD t 2 f v -> "2-0"
+        XADD t 3 f v -> "3-0"
+        XADD t 4 f v -> "4-0"
+        XGROUP CREATE t g 0 -> +OK
+        XREADGROUP GROUP g c COUNT 1 NOACK CLAIM 0 STREAMS t > -> *[*["t" *[*["1-0" *["f" "v"] :0 :0]]]]
+        XREADGROUP GROUP g c COUNT 2 STREAMS t > -> *[*["t" *[*["2-0" *["f" "v"]] *["3-0" *["f" "v"]]]]]
+        XACK t g 3 -> :1
+        XTRIM t MAXLEN 0 ACKED -> :2
+        XRANGE t - + -> *[*["2-0" *["f" "v"]] *["4-0" *["f" "v"]]]
+        XADD t DELREF MINID 3 5 f v -> "5-0"
+        XPENDING t g - + 9 -> *[]
+        XLEN t -> :2
         XADD s 1 f v -> "1-0"
         XADD s 2 f v -> "2-0"
         XADD s KEEPREF MAXLEN ~ 9 3 f v -> "3-0"
@@ -87,6 +108,21 @@ fn additions_of_redis_8_and_valkey_9_are_replicated_as_older_commands() {
     expect(&node, script);
     let digest = |server| Wire::connect(server).run("DEBUG DIGEST");
     until("Redis has the same", || digest(&redis) == digest(&node));
+}
+
+#[test]
+fn a_reader_that_waits_claims_an_entry_when_it_has_been_pending_long_enough() {
+    let node = Process::node(&[]);
+    let (mut first, mut second) = (Wire::connect(&node), Wire::connect(&node));
+    first.run("XGROUP CREATE s g 0 MKSTREAM");
+    first.run("XADD s 1 f v");
+    first.run("XREADGROUP GROUP g first STREAMS s >");
+    assert_eq!(second.run("XREADGROUP GROUP g second BLOCK 1 CLAIM 100000000 STREAMS s >"), "*-1");
+    let reply = second.run("XREADGROUP GROUP g second BLOCK 0 CLAIM 200 STREAMS s >");
+    let idle =
+        reply.strip_prefix(r#"*[*["s" *[*["1-0" *["f" "v"] :"#).and_then(|rest| rest.strip_suffix(" :1]]]]"));
+    assert!(idle.is_some_and(|idle| idle.parse::<u64>().unwrap() >= 200), "{reply}");
+    assert_eq!(first.run("XPENDING s g"), r#"*[:1 "1-0" "1-0" *[*["second" "1"]]]"#);
 }
 
 #[test]

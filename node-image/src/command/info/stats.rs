@@ -39,6 +39,8 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
     line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
     line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
+    line!(text, "slave_expires_tracked_keys:{}", server.local_expiring_keys());
+    line!(text, "migrate_cached_sockets:{}", server.migration_targets());
     line!(text, "evicted_keys:{}", stats.evicted);
     line!(text, "evicted_clients:{}", stats.evicted_clients);
     line!(text, "evicted_scripts:0");
@@ -54,13 +56,11 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "tracking_total_keys:{keys}");
     line!(text, "tracking_total_items:{items}");
     line!(text, "tracking_total_prefixes:{prefixes}");
-    // This node does not fork or defragment memory, and MIGRATE does not keep sockets open. Its I/O threads only read and
+    // This node does not fork or defragment memory. Its I/O threads only read and
     // write. The bytes of moving slots are counted with those of clients.
     for name in [
         "latest_fork_usec",
         "total_forks",
-        "migrate_cached_sockets",
-        "slave_expires_tracked_keys",
         "active_defrag_hits",
         "active_defrag_misses",
         "active_defrag_key_hits",

@@ -51,6 +51,7 @@ subcommands! {
     "client|getredir" 2 [LOADING STALE PLAIN] "6.0.0", "Returns the id of the client that gets the invalidations.";
     "client|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";
     "client|id" 2 [LOADING STALE PLAIN] "5.0.0", "Returns the number of the connection, which no other one ever has.";
+    "client|import-source" 3 [LOADING STALE PLAIN] "8.1.0", "Lets the connection see expired keys while import-mode is on, or not.";
     "client|info" 2 [LOADING STALE PLAIN] "6.2.0", "Describes the connection.";
     "client|kill" -3 [ADMIN LOADING STALE PLAIN] "2.4.0", "Closes connections.";
     "client|list" -2 [ADMIN LOADING STALE PLAIN] "2.4.0", "Describes the connections.";

@@ -81,6 +81,11 @@ impl Migrations {
 }
 
 impl Server {
+    /// The number of servers to which MIGRATE keeps its connection for the next keys.
+    pub(crate) fn migration_targets(&self) -> usize {
+        self.shard.migrations.couriers.len()
+    }
+
     /// Sends keys to another server. The client gets its reply when they have arrived.
     ///
     /// # Errors

@@ -83,7 +83,7 @@ impl Server {
     pub(in crate::server) fn make_room(&mut self) {
         self.storage.eviction.unfinished = false;
         let Some(policy) = self.tunables.eviction_policy else { return };
-        if !self.is_over_maxmemory() || !self.may_originate() {
+        if !self.is_over_maxmemory() || !self.may_originate() || self.keyspace.tuning().imports {
             return;
         }
         let began = self.tunables.slow.held_up.map(|_| Instant::now());
@@ -116,6 +116,7 @@ impl Server {
         self.keyspace.track(self.tunables.tracking);
         self.keyspace.set_lazily(self.tunables.lazily);
         self.keyspace.set_dialect(self.tunables.dialect);
+        self.keyspace.tune(self.tunables.data);
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         // A lower `maxmemory` takes effect at once, not only at the next write.
         self.storage.eviction.unfinished =

@@ -67,6 +67,9 @@ impl Server {
         let period = Duration::from_millis(1000 / self.tunables.hz.max(1));
         self.storage.expiry.begin(period, self.tunables.expire_effort);
         self.expire_slice();
+        if !self.storage.expiry.off {
+            self.expire_local_keys();
+        }
     }
 
     /// Switches the search on or off. Without it, expired keys are removed only when a command uses them.
@@ -76,7 +79,7 @@ impl Server {
 
     /// Whether the search should continue in this period.
     pub(in crate::server) fn is_expiring(&self) -> bool {
-        self.storage.expiry.is_due() && self.may_originate()
+        self.storage.expiry.is_due() && self.may_originate() && !self.keyspace.tuning().imports
     }
 
     /// Searches for expired keys for a short time, and removes them.

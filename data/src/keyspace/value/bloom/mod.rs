@@ -1,13 +1,15 @@
 //! Bloom filters: sets that take a few bits for each item, and may say of an item that it is there although it is not.
 //!
 //! A filter that is full gets another, larger array of bits with a lower error rate. Sizes and hashes are those of
-//! valkey-bloom, so that both can read each other's snapshots.
+//! valkey-bloom or of RedisBloom ([`Scheme`]), so that a node and these modules can read each other's snapshots.
 
 mod layer;
+mod scheme;
 mod sip;
 
-use layer::Hashes;
 pub use layer::Layer;
+use scheme::Hashes;
+pub use scheme::{Scheme, bits_per_item};
 
 /// The most arrays of a filter. A look-up checks all of them.
 const MOST_LAYERS: usize = 4096;
@@ -46,21 +48,42 @@ pub struct Plan {
     pub tightening: f64,
     /// The keys of the two hashes.
     pub seed: [u8; 32],
+    /// How the arrays are sized, and the bits of an item are chosen.
+    pub scheme: Scheme,
 }
 
 impl Default for Plan {
     fn default() -> Self {
         // The halves of a seed must differ. Otherwise the two hashes are equal, and false positives many times as frequent.
         let seed = std::array::from_fn(|index| index as u8);
-        Self { capacity: 100, error_rate: 0.01, expansion: 2, tightening: 0.5, seed }
+        Self { capacity: 100, error_rate: 0.01, expansion: 2, tightening: 0.5, seed, scheme: Scheme::Valkey }
     }
 }
 
 impl Plan {
-    /// The bytes of array number `index`, which takes `capacity` items, if it fits into `room` bytes.
-    fn layer_bytes(&self, index: usize, capacity: u64, room: usize) -> Result<usize, BloomError> {
-        let error_rate = self.error_rate * self.tightening.powi(i32::try_from(index).unwrap_or(i32::MAX));
-        let bytes = Layer::bytes_for(capacity, error_rate);
+    /// The rate of false positives of array number `index`.
+    #[must_use]
+    pub fn error_rate_of(&self, index: usize) -> f64 {
+        self.error_rate * self.tightening.powi(i32::try_from(index).unwrap_or(i32::MAX))
+    }
+
+    /// The plan of a filter that is asked for with these properties. RedisBloom takes no error rate above a quarter,
+    /// and shares it among all arrays.
+    #[must_use]
+    pub fn as_asked(self) -> Self {
+        match self.scheme {
+            Scheme::Valkey => self,
+            Scheme::Redis => {
+                let share = if self.expansion == 0 { 1.0 } else { self.tightening };
+                Self { error_rate: self.error_rate.min(0.25) * share, ..self }
+            }
+        }
+    }
+
+    /// The bytes and the probes of array number `index`, which takes `capacity` items, if it fits into `room` bytes.
+    fn layer_size(&self, index: usize, capacity: u64, room: usize) -> Result<(usize, u32), BloomError> {
+        let error_rate = self.error_rate_of(index);
+        let (bytes, probes) = self.scheme.size(capacity, error_rate);
         match index {
             1.. if self.expansion == 0 => Err(BloomError::Full),
             MOST_LAYERS.. => Err(BloomError::TooManyLayers),
@@ -68,7 +91,7 @@ impl Plan {
             _ if bytes.saturating_add(LAYER_OVERHEAD) > room || capacity.cast_signed() < 0 => {
                 Err(BloomError::TooLarge)
             }
-            _ => Ok(bytes),
+            _ => Ok((bytes, probes)),
         }
     }
 
@@ -78,8 +101,8 @@ impl Plan {
         let (mut room, mut capacity, mut total, mut index) =
             (most.saturating_sub(OVERHEAD), self.capacity, 0_u64, 0);
         loop {
-            match self.layer_bytes(index, capacity, room) {
-                Ok(bytes) => room -= bytes + LAYER_OVERHEAD,
+            match self.layer_size(index, capacity, room) {
+                Ok((bytes, _)) => room -= bytes + LAYER_OVERHEAD,
                 Err(error) => return (total, error),
             }
             total = total.saturating_add(capacity);
@@ -159,13 +182,46 @@ impl Bloom {
         OVERHEAD + self.0.memory
     }
 
+    /// Up to `most` bytes of the array that has the byte at `offset`, which counts through all arrays.
+    #[must_use]
+    pub fn read(&self, offset: usize, most: usize) -> Option<Vec<u8>> {
+        let (index, offset) = self.locate(offset)?;
+        Some(self.layers().get(index)?.read(offset, most))
+    }
+
+    /// The number of bytes from `offset` to the end of its array, or `None` if it is behind the last one.
+    #[must_use]
+    pub fn room_at(&self, offset: usize) -> Option<usize> {
+        let (index, offset) = self.locate(offset)?;
+        Some(self.layers().get(index)?.bytes() - offset)
+    }
+
+    /// Overwrites bytes that [`Bloom::read`] gives for `offset`.
+    pub fn write(&mut self, offset: usize, bytes: &[u8]) {
+        if let Some((index, offset)) = self.locate(offset)
+            && let Some(layer) = self.0.layers.get_mut(index)
+        {
+            layer.write(offset, bytes);
+        }
+    }
+
+    /// The array that has the byte at `offset`, and the offset within it.
+    fn locate(&self, mut offset: usize) -> Option<(usize, usize)> {
+        for (index, layer) in self.layers().iter().enumerate() {
+            if offset < layer.bytes() {
+                return Some((index, offset));
+            }
+            offset -= layer.bytes();
+        }
+        None
+    }
+
     fn hashes(&self, item: &[u8]) -> Hashes {
-        let keys = self.0.plan.seed.as_chunks::<16>().0;
-        std::array::from_fn(|index| keys.get(index).map_or(0, |key| sip::hash(*key, item)))
+        self.0.plan.scheme.hashes(&self.0.plan.seed, item)
     }
 
     fn has(&self, hashes: Hashes) -> bool {
-        self.layers().iter().rev().any(|layer| layer.contains(hashes))
+        self.layers().iter().rev().any(|layer| layer.contains(self.0.plan.scheme, hashes))
     }
 
     /// Whether the item may have been added.
@@ -186,7 +242,8 @@ impl Bloom {
         if self.layers().last().is_none_or(|last| self.0.in_last >= last.capacity()) {
             self.grow(most)?;
         }
-        self.0.layers.last_mut().into_iter().for_each(|last| last.insert(hashes));
+        let scheme = self.0.plan.scheme;
+        self.0.layers.last_mut().into_iter().for_each(|last| last.insert(scheme, hashes));
         self.0.in_last += 1;
         Ok(true)
     }
@@ -196,8 +253,8 @@ impl Bloom {
         let Inner { plan, layers, in_last, memory } = &mut *self.0;
         let capacity =
             layers.last().map_or(plan.capacity, |last| last.capacity().saturating_mul(plan.expansion.into()));
-        let bytes = plan.layer_bytes(layers.len(), capacity, room)?;
-        layers.push(Layer::new(capacity, bytes));
+        let (bytes, probes) = plan.layer_size(layers.len(), capacity, room)?;
+        layers.push(Layer::new(capacity, (bytes, probes)));
         (*in_last, *memory) = (0, *memory + bytes + LAYER_OVERHEAD);
         Ok(())
     }
@@ -218,6 +275,17 @@ mod tests {
         let layer = bloom.layers().first().unwrap();
         assert_eq!(layer.probes(), 7);
         assert_eq!(**layer.blocks().first().unwrap(), [0, 12, 129, 15, 200, 8, 128, 4, 1, 8, 3, 28]);
+    }
+
+    #[test]
+    fn bytes_are_read_and_written_across_blocks() {
+        let mut bloom = Bloom::new(Plan { capacity: 40_000, ..Plan::default() }, usize::MAX).unwrap();
+        let len = bloom.room_at(0).unwrap();
+        let bytes: Vec<u8> = (0..len).map(|index| (index % 251) as u8).collect();
+        bytes.chunks(20_000).enumerate().for_each(|(index, chunk)| bloom.write(index * 20_000, chunk));
+        assert_eq!(bloom.read(0, len + 1).unwrap(), bytes);
+        assert_eq!(bloom.read(16_000, 17_000).unwrap(), bytes[16_000..33_000]);
+        assert_eq!(bloom.read(len, 1), None);
     }
 
     #[test]

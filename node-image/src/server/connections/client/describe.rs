@@ -36,6 +36,7 @@ impl Client {
             ("r", self.readonly),
             ("e", self.no_evict),
             ("T", self.no_touch),
+            ("I", self.import_source),
             ("i", matches!(self.kind, Kind::Import)),
             ("E", matches!(self.kind, Kind::Export)),
         ];
