@@ -12,6 +12,7 @@ mod offers;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use kv_core::host::is_host;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
@@ -62,6 +63,35 @@ pub struct Card {
     /// What the node has done about slots that other masters give to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Answer>,
+    /// What only clients are told.
+    #[serde(default, skip_serializing_if = "ForClients::is_empty")]
+    pub clients: ForClients,
+    /// The id of this master's shard, if that is not the id of the node. A successor keeps the id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<NodeId>,
+    /// The nodes that a user has told this one to forget, and until when. The other nodes forget them, too.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub forgets: BTreeMap<NodeId, u64>,
+}
+
+/// What clients are told of a node, where other nodes use something else or nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ForClients {
+    /// The address for clients that come by IPv4.
+    pub ipv4: Option<Ipv4Addr>,
+    /// The address for clients that come by IPv6.
+    pub ipv6: Option<Ipv6Addr>,
+    /// The port.
+    pub port: Option<u16>,
+    /// The availability zone. Empty if there is none.
+    pub zone: String,
+}
+
+impl ForClients {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A slot whose keys are being moved one by one.
@@ -229,6 +259,7 @@ impl Roster {
         let before = master.and_then(|id| self.cards.get(&id)).cloned().unwrap_or_default();
         self.amend(|own| {
             own.inherit_moves(&before);
+            own.shard = before.shard.or(master);
             (own.master, own.replaces, own.asks) = (None, master, None);
             (own.slots, own.epoch) = (slots.unwrap_or_default(), epoch);
         });
@@ -246,19 +277,33 @@ impl Roster {
         asked.filter(|(_, (master, _))| *master == self.me).map(|(id, (_, number))| (id, number))
     }
 
-    /// Removes a node, and does not accept it from others for a while.
+    /// Removes a node here and on all nodes that hear of it, and does not accept it from others for a while.
     pub fn forget(&mut self, node: NodeId, now_ms: u64) {
+        self.remove(node, now_ms);
+        if let Some(until) = self.forgotten.get(&node).copied() {
+            self.amend(|own| _ = own.forgets.insert(node, until));
+        }
+        self.settle_offer();
+    }
+
+    fn remove(&mut self, node: NodeId, now_ms: u64) {
         self.cards.remove(&node);
         self.forgotten.retain(|_, until| *until > now_ms);
         if self.forgotten.len() < MOST_NODES {
             self.forgotten.insert(node, now_ms.saturating_add(FORGOTTEN_MS));
         }
-        self.settle_offer();
+    }
+
+    /// Whether a node was forgotten a short time ago.
+    #[must_use]
+    pub fn has_forgotten(&self, node: NodeId) -> bool {
+        self.forgotten.contains_key(&node)
     }
 
     /// Accepts a node that a user has introduced, even if it was forgotten before.
     pub fn welcome(&mut self, node: NodeId) {
         self.forgotten.remove(&node);
+        self.amend(|own| _ = own.forgets.remove(&node));
     }
 
     /// Merges the cards of another node: keeps the newer card of each node, if it is valid. Returns the slots that this
@@ -266,6 +311,8 @@ impl Roster {
     pub fn merge(&mut self, cards: &BTreeMap<NodeId, Card>, now_ms: u64) -> SlotSet {
         let before = self.owned();
         self.forgotten.retain(|_, until| *until > now_ms);
+        self.amend(|own| own.forgets.retain(|_, until| *until > now_ms));
+        self.follow_forgets(cards, now_ms);
         for (id, card) in cards.iter().filter(|(_, card)| card.has_hosts()) {
             if *id == self.me {
                 // Another node has a newer card of this node, probably from before a restart. This node's own card must
@@ -287,6 +334,22 @@ impl Roster {
         self.settle();
         self.settle_offer();
         before.without(&self.owned())
+    }
+
+    /// Removes the nodes that others have newly forgotten, but not this node or its master.
+    fn follow_forgets(&mut self, cards: &BTreeMap<NodeId, Card>, now_ms: u64) {
+        let kept = [Some(self.me), self.own().master];
+        let mut nodes = Vec::new();
+        for (id, card) in cards.iter().filter(|(id, _)| **id != self.me) {
+            let Some(known) = self.cards.get(id).filter(|known| *known < card) else { continue };
+            let is_new =
+                |(node, until): &(&NodeId, &u64)| **until > now_ms && known.forgets.get(*node) != Some(*until);
+            nodes.extend(card.forgets.iter().filter(is_new).map(|(node, _)| *node));
+        }
+        nodes
+            .into_iter()
+            .filter(|node| !kept.contains(&Some(*node)))
+            .for_each(|node| self.remove(node, now_ms));
     }
 
     /// Adapts this node's own card to the others: gives up slots that belong to others, and resolves equal epochs.
@@ -455,6 +518,22 @@ mod tests {
         assert!(!nodes[0].cards.contains_key(&id(3)));
         nodes[0].merge(&known, 1000 + FORGOTTEN_MS);
         assert!(nodes[0].cards.contains_key(&id(3)));
+    }
+
+    #[test]
+    fn all_forget_a_node_but_its_replicas_and_a_new_introduction_counts() {
+        let mut nodes: Vec<_> = (1..=4).map(|n| Roster::new(id(n))).collect();
+        nodes[2].amend(|card| card.master = Some(id(4)));
+        converge(&mut nodes);
+        nodes[0].forget(id(4), 0);
+        converge(&mut nodes);
+        let knows =
+            |nodes: &[Roster]| nodes.iter().map(|node| node.cards.contains_key(&id(4))).collect::<Vec<_>>();
+        assert_eq!(knows(&nodes), [false, false, true, true]);
+        nodes[1].welcome(id(4));
+        nodes[0].bump_epoch();
+        converge(&mut nodes);
+        assert_eq!(knows(&nodes), [false, true, true, true]);
     }
 
     #[test]

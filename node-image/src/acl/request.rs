@@ -160,7 +160,13 @@ impl Needs {
             by_pattern: spec.name == "psubscribe",
             databases: databases(request),
             selected_database: uses_database && !["select", "swapdb", "flushall"].contains(&spec.name),
-            all_databases: spec.name == "flushall",
+            all_databases: [
+                "flushall",
+                "cluster|cancelslotmigrations",
+                "cluster|flushslot",
+                "cluster|migrateslots",
+            ]
+            .contains(&spec.full_name),
         }
     }
 }

@@ -79,7 +79,6 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
         }
         (b"myshardid", 2) => {
             let me = server.routing.id();
-            // Without an operator, shards have no number. The id of the master identifies the shard.
             let id = match shard_of(server, me) {
                 Some(config) => view::shard_id(server, config),
                 None => me.to_string(),
@@ -112,8 +111,7 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
             // Nodes do not report failures to each other. Each node, or its shard, finds out by itself.
             server.reply(key).integer(0);
         }
-        // There is no cluster bus.
-        (b"links", 2) => server.reply(key).array(0),
+        (b"links", 2) => view::links(server, key),
         (other, _) => {
             let other = String::from_utf8_lossy(other).into_owned();
             return Err(CommandError::text(format!(

@@ -55,6 +55,11 @@ impl Node<'_> {
         self.config.master == self.member.id
     }
 
+    /// The node's availability zone. Empty if it is not known.
+    fn zone<'a>(&self, routing: &'a Routing) -> &'a str {
+        routing.for_clients(self.member.id).map_or("", |told| &told.zone)
+    }
+
     /// Whether clients may be sent to this node.
     fn usable(&self) -> bool {
         self.address.is_some() && !self.down
@@ -117,6 +122,8 @@ impl Node<'_> {
         reply.bulk(self.member.id.to_string().as_bytes());
         let others = [("ip", routing.shown_ip(address)), ("hostname", routing.told_hostname(address))];
         let others = others.into_iter().filter(|(_, text)| !text.is_empty() && Some(*text) != endpoint);
+        let others = others
+            .chain(Some(("availability-zone", self.zone(routing))).filter(|(_, zone)| !zone.is_empty()));
         reply.map(others.clone().count());
         for (name, text) in others {
             reply.bulk(name.as_bytes());
@@ -167,28 +174,38 @@ fn listed_shards<'a>(nodes: &'a [Node<'a>]) -> impl Iterator<Item = (&'a Node<'a
 
 pub(super) fn slots(server: &mut Server, key: ClientKey) {
     let mut out = Vec::new();
-    let mut reply =
-        Reply::new(&mut out, server.clients.get(key).map(|client| client.protocol).unwrap_or_default());
+    let protocol = server.clients.get(key).map(|client| client.protocol).unwrap_or_default();
+    let mut reply = Reply::new(&mut out, protocol);
     let (nodes, routing) = (nodes(server, key), &server.routing);
-    let shown = |node: &Node<'_>| routing.shown(node.config.shard).ranges();
-    let ranges = listed_shards(&nodes).map(|(master, _)| shown(master).len()).sum();
-    reply.array(ranges);
+    let (mut shards, mut ranges) = (Vec::new(), Vec::new());
     for (master, replicas) in listed_shards(&nodes) {
-        for range in shown(master) {
-            reply.array(3 + replicas.len());
-            reply.integer(i64::from(range.first));
-            reply.integer(i64::from(range.last));
-            master.entry(&mut reply, routing);
-            replicas.iter().for_each(|replica| replica.entry(&mut reply, routing));
-        }
+        let mut entries = Vec::new();
+        let mut writer = Reply::new(&mut entries, protocol);
+        std::iter::once(&master).chain(&replicas).for_each(|node| node.entry(&mut writer, routing));
+        let index = shards.len();
+        ranges.extend(routing.shown(master.config.shard).ranges().into_iter().map(|range| (range, index)));
+        shards.push((1 + replicas.len(), entries));
+    }
+    ranges.sort_unstable_by_key(|(range, _)| range.first);
+    reply.array(ranges.len());
+    for (range, (count, entries)) in
+        ranges.iter().filter_map(|(range, index)| Some((range, shards.get(*index)?)))
+    {
+        reply.array(2 + count);
+        reply.integer(i64::from(range.first));
+        reply.integer(i64::from(range.last));
+        reply.raw(entries);
     }
     server.reply(key).raw(&out);
 }
 
 /// The id of a shard, as clients see it. With an operator it consists of 40 hex digits, which depend only on the
-/// cluster and the shard's index. Without an operator shards have no number, so it is the id of the master.
+/// cluster and the shard's index. Without an operator shards have no number, so it is the id of the first master.
 pub(super) fn shard_id(server: &Server, config: &ShardConfig) -> String {
-    let Some(identity) = server.routing.identity() else { return config.master.to_string() };
+    let Some(identity) = server.routing.identity() else {
+        let card = server.routing.roster().and_then(|roster| roster.cards().get(&config.master));
+        return card.and_then(|card| card.shard).unwrap_or(config.master).to_string();
+    };
     let (uid, shard) = (&identity.uid.0, config.shard);
     let mut id = digest(format!("{uid}/{shard}").as_bytes());
     id.push_str(&digest(format!("{shard}/{uid}").as_bytes()));
@@ -236,7 +253,8 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
         false if is_loading => "loading",
         false => "online",
     };
-    reply.map(if hostname.is_empty() { 7 } else { 8 });
+    let zone = node.zone(&server.routing);
+    reply.map(7 + usize::from(!hostname.is_empty()) + usize::from(!zone.is_empty()));
     reply.bulk(b"id");
     reply.bulk(node.member.id.to_string().as_bytes());
     reply.bulk(b"port");
@@ -255,4 +273,29 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
     reply.integer(i64::try_from(offset).unwrap_or(i64::MAX));
     reply.bulk(b"health");
     reply.bulk(health.as_bytes());
+    if !zone.is_empty() {
+        reply.bulk(b"availability-zone");
+        reply.bulk(zone.as_bytes());
+    }
+}
+
+/// `CLUSTER LINKS`: the connections by which this node asks others, in a cluster without an operator. They have no
+/// buffers.
+pub(super) fn links(server: &mut Server, key: ClientKey) {
+    let links = server.links();
+    let mut reply = server.reply(key);
+    reply.array(links.len());
+    for (id, since) in links {
+        reply.map(6);
+        for text in ["direction", "to", "node", &id.to_string(), "create-time"] {
+            reply.bulk(text.as_bytes());
+        }
+        reply.integer(i64::try_from(since).unwrap_or(i64::MAX));
+        reply.bulk(b"events");
+        reply.bulk(b"r");
+        for field in ["send-buffer-allocated", "send-buffer-used"] {
+            reply.bulk(field.as_bytes());
+            reply.integer(0);
+        }
+    }
 }

@@ -192,10 +192,10 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             b"rdb-filter-only" if args.is(index + 1, "functions") => {
                 (feed.libraries_only, feed.snapshot_only) = (true, true);
             }
-            b"rdb-filter-only" if !args.at(index + 1).is_empty() => {
-                return Err(CommandError::text(
-                    "ERR Unsupported rdb-filter-only option: functions is the only one",
-                ));
+            b"rdb-filter-only" if args.at(index + 1).is_empty() => feed.stream_only = true,
+            b"rdb-filter-only" => {
+                let option = String::from_utf8_lossy(args.at(index + 1));
+                return Err(CommandError::text(format!("ERR Unsupported rdb-filter-only option: {option}")));
             }
             b"ack" => {
                 feed.acknowledge(u64::try_from(args.integer(index + 1)?).unwrap_or(0), now);
@@ -213,7 +213,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 return Ok(()); // an acknowledgement is not answered
             }
             b"version" => feed.dialect = crate::persist::rdb::Dialect::Valkey,
-            b"getack" | b"rdb-filter-only" => {}
+            b"getack" => {}
             other => {
                 let other = String::from_utf8_lossy(other).into_owned();
                 return Err(CommandError::text(format!("ERR Unrecognized REPLCONF option: {other}")));

@@ -30,7 +30,8 @@ pub(super) fn migrate(server: &mut Server, args: Args<'_>) -> CommandResult {
     let ordered = server.ordered_slots();
     let (mut moves, mut named, mut index) = (Vec::new(), SlotSet::default(), 2);
     while index < args.len() {
-        if !args.is(index, "slotsrange") {
+        // valkey-cli 9.1 sends this word with a zero byte at its end.
+        if !args.is(index, "slotsrange") && !args.is(index, "slotsrange\0") {
             return Err(CommandError::Syntax);
         }
         let (slots, end) = own_ranges(roster, args, index + 1)?;
@@ -105,14 +106,14 @@ fn target(server: &Server, args: Args<'_>, index: usize) -> Result<NodeId, Comma
 
 /// Replies to CLUSTER GETSLOTMIGRATIONS.
 pub(super) fn reply(server: &mut Server, key: ClientKey) -> CommandResult {
-    let records = server.told_moves();
+    let (records, is_managed) = (server.told_moves(), server.routing.is_managed());
     let mut reply = server.reply(key);
     reply.array(records.len());
-    records.iter().for_each(|record| write(&mut reply, record));
+    records.iter().for_each(|record| write(&mut reply, record, is_managed));
     Ok(())
 }
 
-fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
+fn write(reply: &mut Reply<'_>, record: &MoveRecord, is_managed: bool) {
     let node = |id: Option<NodeId>| id.map(|id| id.to_string()).unwrap_or_default();
     let ranges: Vec<String> =
         record.slots.ranges().iter().map(|range| format!("{}-{}", range.first, range.last)).collect();
@@ -130,7 +131,7 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
         ("last_update_time", record.updated),
         ("last_ack_time", record.updated),
     ];
-    let outcome = [("state", state(record).to_owned()), ("message", record.message.clone())];
+    let outcome = [("state", state(record, is_managed).to_owned()), ("message", record.message.clone())];
     // There is no fork, so no memory is copied on write.
     let sizes = [("cow_size", 0), ("remaining_repl_size", record.pending)];
     reply.map(texts.len() + times.len() + outcome.len() + sizes.len());
@@ -153,12 +154,13 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
 }
 
 /// Valkey's word for the state.
-fn state(record: &MoveRecord) -> &'static str {
+fn state(record: &MoveRecord, is_managed: bool) -> &'static str {
     match (record.state, record.part) {
         (MoveState::Connecting, _) => "connecting",
         (MoveState::Copying, MovePart::Export) => "snapshotting",
         (MoveState::Copying, MovePart::Import) => "receiving-snapshot",
-        (MoveState::Following, _) => "replicating",
+        (MoveState::Following, _) if is_managed => "replicating",
+        (MoveState::Following, _) => "waiting-to-pause",
         (MoveState::Held, _) => "failover-paused",
         (MoveState::Complete, _) => "failover-requested",
         (MoveState::Failed, _) => "failed",

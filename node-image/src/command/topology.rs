@@ -150,8 +150,12 @@ pub(super) fn node(server: &Server, args: Args<'_>, index: usize) -> Option<Node
 }
 
 fn forget(server: &mut Server, args: Args<'_>) -> CommandResult {
-    let id = node(server, args, 2).ok_or_else(|| unknown(args, 2))?;
     let known = roster(server)?;
+    // Tools tell each node, which may have heard it from another one by then.
+    if args.text(2)?.parse().is_ok_and(|id| known.has_forgotten(id)) {
+        return Ok(());
+    }
+    let id = node(server, args, 2).ok_or_else(|| unknown(args, 2))?;
     if id == known.me() {
         return Err(CommandError::text("ERR I tried hard but I can't forget myself..."));
     }

@@ -70,6 +70,8 @@ pub struct Feed {
     pub snapshot_only: bool,
     /// The replica wants only the libraries of functions.
     pub libraries_only: bool,
+    /// The replica wants the stream after an empty snapshot.
+    pub stream_only: bool,
     /// The replica asked by SYNC, and sends no acknowledgements.
     pub silent: bool,
     /// The file with the replica's snapshot, and the range that is still to be read.
@@ -94,6 +96,7 @@ impl Feed {
             dialect: Dialect::Redis,
             snapshot_only: false,
             libraries_only: false,
+            stream_only: false,
             silent: false,
             file: None,
         }

@@ -2,6 +2,7 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod acknowledged;
+mod cluster_scan;
 mod cluster_view;
 mod election;
 mod external;
@@ -9,6 +10,7 @@ mod histories;
 mod lease;
 mod managed;
 mod migrate;
+mod migrate_slots;
 mod moves;
 mod newer;
 mod offsets;

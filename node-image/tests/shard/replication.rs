@@ -290,3 +290,33 @@ fn psync_is_answered_as_redis_answers() {
     assert_eq!(ours, theirs);
     assert!(ours.starts_with("-NOMASTERLINK"), "{ours}");
 }
+
+#[test]
+fn a_tool_gets_the_stream_without_the_data() {
+    let node = Process::node(&[]);
+    let () = node.run(&["SET", "earlier", "1"]).unwrap();
+    let mut tool = crate::support::wire::Wire::connect(&node);
+    tool.send(&["REPLCONF", "rdb-filter-only", ""]);
+    assert_eq!(tool.read(), "+OK");
+    tool.send(&["SYNC"]);
+    assert!(!tool.read_snapshot().windows(7).any(|bytes| bytes == b"earlier"));
+    let () = node.run(&["SET", "later", "2"]).unwrap();
+    until("the write comes", || tool.read() == r#"*["SET" "later" "2"]"#);
+}
+
+#[test]
+fn blocked_clients_outlast_a_failover_that_is_aborted() {
+    let (master, replica) = (Process::node(&[]), Process::node(&[]));
+    let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
+    until("the replica is online", || master.info("slave0").contains("state=online"));
+    let mut worker = crate::support::wire::Wire::connect(&master);
+    worker.send(&["BRPOP", "jobs", "0"]);
+    until("the worker waits", || master.info("blocked_clients") == "1");
+    replica.signal(rustix::process::Signal::STOP);
+    let () =
+        master.run(&["FAILOVER", "TO", "127.0.0.1", &replica.port_text(), "TIMEOUT", "1", "FORCE"]).unwrap();
+    until("the replica is asked", || master.info("master_failover_state") == "failover-in-progress");
+    let () = master.run(&["FAILOVER", "ABORT"]).unwrap();
+    let () = master.run(&["LPUSH", "jobs", "a"]).unwrap();
+    assert_eq!(worker.read(), r#"*["jobs" "a"]"#);
+}

@@ -164,3 +164,18 @@ fn a_replica_that_begins_an_append_only_file_stays_in_its_database() {
         assert_eq!((replica.info("kv_full_syncs"), replica.info("db0")), ("0".into(), String::new()));
     }
 }
+
+#[test]
+fn a_rewrite_without_appendonly_writes_the_data_of_its_moment() {
+    let mut node = Process::node(&[]);
+    for rewrites in ["1", "2"] {
+        let () = node.run(&["SET", "k", rewrites]).unwrap();
+        let () = node.run(&["BGREWRITEAOF"]).unwrap();
+        let () = node.run(&["SET", "k", "later"]).unwrap();
+        until("the files are written", || node.info("aof_rewrites") == rewrites);
+    }
+    assert_eq!([node.info("aof_enabled"), node.info("aof_rewrite_in_progress")], ["0", "0"]);
+    node.kill();
+    node.restart_with(&["--appendonly", "yes"]);
+    assert_eq!(node.run::<String>(&["GET", "k"]).unwrap(), "2");
+}

@@ -456,3 +456,17 @@ fn a_failover_can_be_asked_for_at_any_node_and_loses_nothing() {
     until("it takes the wish", || sentinel(&shard.nodes[replica]).run("SENTINEL FAILOVER s") == "+OK");
     until("it leads", || shard.leader(&[0, 1, 2]) == Some(replica));
 }
+
+#[test]
+fn valkeys_names_of_subcommands_mean_the_same() {
+    let shard = shard_with(&[], 0, |_| {});
+    let mut wire = sentinel(shard.master());
+    for line in ["GET-MASTER-ADDR-BY-NAME s", "IS-MASTER-DOWN-BY-ADDR 127.0.0.1 1 0 *", "MASTER none"] {
+        let reply = wire.run(&format!("SENTINEL {line}"));
+        assert_eq!(wire.run(&format!("SENTINEL {}", line.replace("MASTER", "PRIMARY"))), reply);
+    }
+    assert!(wire.run("SENTINEL PRIMARY s").starts_with("*[\"name\" \"s\""));
+    assert!(wire.run("SENTINEL PRIMARIES").starts_with("*[*[\"name\" \"s\""));
+    assert_eq!(wire.run("SENTINEL PENDING-SCRIPTS"), "*[]");
+    assert!(wire.run("SENTINEL FAILOVER other COORDINATED").contains("No such master"));
+}

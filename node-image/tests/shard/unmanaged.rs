@@ -12,11 +12,11 @@ use crate::support::{Process, Run, eventually, until};
 use kv_core::slot::key_slot;
 use redis::{Connection, FromRedisValue, RedisResult};
 
-fn start(args: &[&str]) -> Process {
+pub fn start(args: &[&str]) -> Process {
     Process::node(&[&["--cluster-enabled", "yes"], args].concat())
 }
 
-fn id(node: &Process) -> String {
+pub fn id(node: &Process) -> String {
     node.run(&["CLUSTER", "MYID"]).unwrap()
 }
 
@@ -39,7 +39,7 @@ fn manage(args: &[&str]) -> String {
 }
 
 /// Checks that `redis-cli` finds nothing wrong, once all have heard what was done.
-fn check(node: &Process) {
+pub fn check(node: &Process) {
     let at = at(node);
     let mut said = String::new();
     until("the cluster is in order", || {
@@ -54,14 +54,14 @@ fn check(node: &Process) {
 }
 
 /// A client that goes where it is sent.
-struct Client {
+pub struct Client {
     connections: BTreeMap<u16, Connection>,
     slots: BTreeMap<u16, u16>,
     first: u16,
 }
 
 impl Client {
-    fn new(node: &Process) -> Self {
+    pub fn new(node: &Process) -> Self {
         Self { connections: BTreeMap::new(), slots: BTreeMap::new(), first: node.port }
     }
 
@@ -70,7 +70,7 @@ impl Client {
         self.connections.entry(port).or_insert_with(connect)
     }
 
-    fn run<T: FromRedisValue>(&mut self, args: &[&str]) -> RedisResult<T> {
+    pub fn run<T: FromRedisValue>(&mut self, args: &[&str]) -> RedisResult<T> {
         let slot = key_slot(args[1].as_bytes());
         let mut port = self.slots.get(&slot).copied().unwrap_or(self.first);
         let mut asks = false;
@@ -96,7 +96,7 @@ impl Client {
 }
 
 /// Has the writers end, also when a check fails.
-struct End<'a>(&'a AtomicBool);
+pub struct End<'a>(pub &'a AtomicBool);
 
 impl Drop for End<'_> {
     fn drop(&mut self) {
@@ -125,7 +125,7 @@ fn write(node: &Process, name: &str, ends: &AtomicBool) -> BTreeMap<String, i64>
 }
 
 /// Sends all keys of the first database elsewhere, one by one.
-fn send_all(from: &Process, mut to: impl FnMut(u16) -> u16) -> usize {
+pub fn send_all(from: &Process, mut to: impl FnMut(u16) -> u16) -> usize {
     let keys: Vec<String> = from.run(&["KEYS", "*"]).unwrap();
     for key in &keys {
         let port = to(key_slot(key.as_bytes())).to_string();
@@ -135,7 +135,7 @@ fn send_all(from: &Process, mut to: impl FnMut(u16) -> u16) -> usize {
     keys.len()
 }
 
-fn first(server: &Process) -> Content {
+pub fn first(server: &Process) -> Content {
     content(server).into_iter().filter(|((db, _), _)| *db == 0).collect()
 }
 
@@ -243,7 +243,7 @@ fn owners_of(node: &Process, slot: &str) -> bool {
 }
 
 /// Which port each slot is at, as a node tells it.
-fn owners(node: &Process) -> BTreeMap<u16, u16> {
+pub fn owners(node: &Process) -> BTreeMap<u16, u16> {
     type Range = (u16, u16, (String, u16, String, Vec<String>));
     let ranges: Vec<redis::Value> = node.run(&["CLUSTER", "SLOTS"]).unwrap();
     let mut owners = BTreeMap::new();
@@ -300,7 +300,7 @@ fn slots_go_to_real_servers_and_back() {
 }
 
 /// Two masters that know each other; the first has all slots.
-fn pair(args: &[&str]) -> (Process, Process) {
+pub fn pair(args: &[&str]) -> (Process, Process) {
     let (a, b) = (start(args), start(args));
     let () = a.run(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
     let () = a.run(&["CLUSTER", "MEET", "127.0.0.1", &b.port_text()]).unwrap();
@@ -371,6 +371,9 @@ fn managed_nodes_are_checked_and_say_what_to_change_instead() {
         (vec!["REPLICATE", &me], "spec.replicasPerShard"),
         (vec!["RESET"], "spec.shards"),
         (vec!["BUMPEPOCH"], "epochs"),
+        (vec!["MIGRATESLOTS", "SLOTSRANGE", "1", "2", "NODE", &me], "spec.shards"),
+        (vec!["CANCELSLOTMIGRATIONS"], "spec.shards"),
+        (vec!["FLUSHSLOT", "1"], "GETKEYSINSLOT"),
     ] {
         let refused = master.run::<String>(&[&["CLUSTER"], &command[..]].concat()).unwrap_err().to_string();
         assert!(refused.contains("not allowed") && refused.contains(hint), "{refused}");
@@ -434,10 +437,35 @@ fn a_replica_and_its_master_change_places_and_no_client_sees_more_than_moved() {
         assert_eq!(refused.code(), Some("MOVED"), "{refused}");
         assert_eq!(nodes[to].run::<i64>(&["INCR", "n"]).unwrap(), written + 1);
         until("the old master follows", || nodes[from].info("master_link_status") == "up");
+        assert_eq!(nodes[to].run::<String>(&["CLUSTER", "MYSHARDID"]).unwrap(), master);
         assert_eq!(
             [from, to].map(|node| nodes[node].info("sync_full")),
             syncs,
             "by what it has, not by a copy"
         );
     }
+}
+
+#[test]
+fn what_a_node_announces_can_change_while_it_runs() {
+    let (a, b) = pair(&[]);
+    let () = a.run(&["CLUSTER", "DELSLOTS", "1"]).unwrap();
+    eventually("the slot is free", || b.run::<()>(&["CLUSTER", "ADDSLOTS", "1"]).ok());
+    let (mut here, mut there) = (Wire::connect(&a), Wire::connect(&b));
+    let set = "CONFIG SET cluster-announce-client-ipv4 127.0.0.9 cluster-announce-client-port 7 availability-zone z1";
+    assert_eq!(here.run(set), "+OK");
+    until("clients are sent there", || {
+        there.run("GET k") == format!("-MOVED {} 127.0.0.9:7", key_slot(b"k"))
+    });
+    let ours = format!(r#"*["127.0.0.9" :7 "{}" *["availability-zone" "z1"]]"#, id(&a));
+    let theirs = format!(r#"*["127.0.0.1" :{} "{}" *[]]"#, b.port, id(&b));
+    assert_eq!(
+        there.run("CLUSTER SLOTS"),
+        format!("*[*[:0 :0 {ours}] *[:1 :1 {theirs}] *[:2 :16383 {ours}]]")
+    );
+    assert!(there.run("CLUSTER SHARDS").contains(r#""availability-zone" "z1""#));
+    // Nodes still reach each other.
+    assert_eq!(here.run(&format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {}", id(&b))), "+OK");
+    until("the slot has moved", || owners(&a).get(&0) == Some(&b.port));
+    until("the link is listed", || there.run("CLUSTER LINKS").contains(&id(&a)));
 }

@@ -213,6 +213,9 @@ impl Server {
         self.retune_eviction();
         self.settings = data_settings(&self.tunables, self.settings.databases);
         self.routing.set_endpoint_type(self.tunables.endpoint_type);
+        if self.is_announced() {
+            self.update_card();
+        }
         self.log.resize(self.tunables.backlog);
         self.apply_persistence_settings();
         log::set_level(Level::named(self.config.settings.text("loglevel")));

@@ -188,6 +188,7 @@ impl Server {
         }
         if self.replication.failover.take().is_some() {
             notice!("Failover completed.");
+            self.release_waits();
             self.retry_held();
         }
     }

@@ -66,12 +66,18 @@ impl Server {
                 // The data of this node may be about to be replaced or continued. The replica asks again.
                 self.reply(key).error("NOMASTERLINK Can't SYNC while not connected with my master");
             }
-            _ if feed.libraries_only => {
-                let snapshot = libraries_alone(&self.snapshot_aux());
+            _ if feed.libraries_only || feed.stream_only => {
+                let with_libraries = feed.libraries_only;
+                let mut aux = self.snapshot_aux();
+                aux.functions.retain(|_| with_libraries);
+                let snapshot = libraries_alone(&aux);
+                if self.replication.link.is_none() {
+                    self.log.set_stream_db(None); // tools that read the stream ignore the snapshot
+                }
                 self.announce_snapshot(key, FeedState::Snapshot, &format!("${}\r\n", snapshot.len()));
                 self.send_snapshot(key, &snapshot);
                 self.snapshot_sent(key, FeedState::Online);
-                notice!("Libraries of functions sent to {peer}");
+                notice!("A snapshot without keys was sent to {peer}");
             }
             _ => {
                 feed.state = FeedState::WaitingForSnapshot { since: now };

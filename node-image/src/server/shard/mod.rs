@@ -1,6 +1,7 @@
 //! The place of this node in its shard and cluster: promises, config, map, role, lease, and the slots and keys that
 //! move. Code that reacts to a new config or map belongs here.
 
+mod announce;
 mod herald;
 mod lease;
 pub(super) mod migrate;

@@ -132,6 +132,8 @@ pub struct Routing {
     has_all: bool,
     /// The address over which the present client came, and its text. Only set if clients are told this address.
     arrival: Option<(IpAddr, String)>,
+    /// The address of this node at which the present client came.
+    entered_at: IpAddr,
     endpoint_type: EndpointType,
     data: DataState,
     /// The state of the old data while a full synchronisation is running.
@@ -207,6 +209,7 @@ impl Routing {
             has_all: false,
             endpoint_type: EndpointType::default(),
             arrival: None,
+            entered_at: IpAddr::from([0; 4]),
             data: DataState::Empty,
             before_sync: DataState::Empty,
             write_epoch: Epoch(0),

@@ -2,7 +2,7 @@
 //! cluster by commands such as `CLUSTER MEET` and `SETSLOT`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use kv_core::id::NodeId;
@@ -11,7 +11,7 @@ use kv_core::slot::SlotSet;
 use crate::command::CommandError;
 use crate::exchange::{Exchange, Heard, Letter, Whom};
 use crate::outside::{Address, Login};
-use crate::persist::StateError;
+use crate::persist::{StateError, random_node_id};
 use crate::roster::{Card, MOST_NODES, Roster};
 use crate::server::{ClientKey, Event, Server};
 use crate::{notice, warning};
@@ -22,6 +22,8 @@ pub(crate) struct Neighbours {
     exchange: Exchange,
     /// When each node was last heard.
     heard: BTreeMap<NodeId, Instant>,
+    /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
+    linked: BTreeMap<NodeId, u64>,
     /// The nodes that this node takes for down.
     down: Vec<NodeId>,
     /// Addresses that a user introduced by `CLUSTER MEET`, and until when they may answer.
@@ -65,33 +67,8 @@ impl Server {
 
     /// Prepares the roster at the start: updates this node's own card, and begins to wait for the other nodes.
     pub(in crate::server) fn begin_unmanaged(&mut self) {
-        let settings = &self.config.settings;
-        let port = |name: &str, default: u16| {
-            u16::try_from(settings.number(name)).ok().filter(|port| *port > 0).unwrap_or(default)
-        };
-        let directive = if self.config.settings.bool("tls-cluster") {
-            "cluster-announce-tls-port"
-        } else {
-            "cluster-announce-port"
-        };
-        let announced = port(directive, self.port_for("tls-cluster"));
-        let bus_port = port("cluster-announce-bus-port", announced.saturating_add(10_000));
-        let (ip, hostname) = (
-            settings.text("cluster-announce-ip").to_owned(),
-            settings.text("cluster-announce-hostname").to_owned(),
-        );
-        let revised = self.revise(|roster| {
-            roster.amend(|own| {
-                (own.port, own.bus_port, own.hostname) = (announced, bus_port, hostname);
-                own.asks = None;
-                if !ip.is_empty() {
-                    own.ip = ip;
-                } else if !is_own(&own.ip) {
-                    own.ip.clear(); // it is learned from the next connection
-                }
-            });
-        });
-        if let Err(error) = revised {
+        self.update_card();
+        if let Err(error) = self.revise(|roster| roster.ask(false)) {
             warning!("{error}");
         }
         if let Some(roster) = self.routing.roster() {
@@ -200,7 +177,10 @@ impl Server {
     /// If the roster cannot be written. Nothing has changed then.
     pub(crate) fn leave_master(&mut self) -> Result<(), StateError> {
         if self.routing.roster().is_some_and(|roster| roster.own().master.is_some()) {
-            self.revise(|roster| roster.amend(|own| (own.master, own.slots) = (None, SlotSet::default())))?;
+            let shard = Some(random_node_id()?);
+            self.revise(|roster| {
+                roster.amend(|own| (own.master, own.slots, own.shard) = (None, SlotSet::default(), shard));
+            })?;
             self.delete_copy();
         }
         Ok(())
@@ -253,12 +233,29 @@ impl Server {
         }
     }
 
+    /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
+    pub(crate) fn links(&self) -> Vec<(NodeId, u64)> {
+        self.shard.neighbours.linked.iter().map(|(id, since)| (*id, *since)).collect()
+    }
+
+    /// Whether this node has begun to talk to the others.
+    pub(in crate::server) fn is_announced(&self) -> bool {
+        self.shard.neighbours.letter.is_some()
+    }
+
     fn node_timeout(&self) -> Duration {
         Duration::from_millis(self.config.settings.number("cluster-node-timeout"))
     }
 
     /// Handles the answer of another node.
     pub(in crate::server) fn on_heard(&mut self, Heard { whom, local, answer }: Heard) {
+        if let Whom::Node(id) = whom {
+            let linked = &mut self.shard.neighbours.linked;
+            match answer.as_ref().is_ok_and(|letter| letter.from == id) {
+                true => _ = linked.entry(id).or_insert(self.clock.unix_ms),
+                false => _ = linked.remove(&id),
+            }
+        }
         let Ok(letter) = answer else { return };
         match &whom {
             // Another node may use this address by now.
@@ -355,6 +352,7 @@ impl Server {
         self.heed_replicas();
         let Some(roster) = self.routing.roster() else { return };
         let (now, timeout) = (self.clock.instant, self.node_timeout());
+        self.shard.neighbours.linked.retain(|id, _| roster.cards().contains_key(id));
         let heard = &mut self.shard.neighbours.heard;
         heard.retain(|id, _| roster.cards().contains_key(id));
         let others = roster.cards().keys().filter(|id| **id != roster.me());
@@ -389,9 +387,4 @@ impl Server {
 fn place_of(card: &Card) -> (String, u16) {
     let host = if card.ip.is_empty() { &card.hostname } else { &card.ip };
     (host.clone(), card.port)
-}
-
-/// Whether an address belongs to this machine.
-fn is_own(ip: &str) -> bool {
-    ip.parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }

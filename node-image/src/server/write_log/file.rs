@@ -10,6 +10,8 @@ use super::Group;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::aof::{Aof, AofError, AofLocation, FsyncPolicy};
+use crate::persist::rdb::Aux;
+use crate::persist::save::SaveOptions;
 use crate::persist::state::{StateError, hold};
 use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
 use crate::server::{Kind, Server};
@@ -19,6 +21,8 @@ use crate::{notice, warning};
 #[derive(Debug)]
 pub struct LogFile {
     aof: Option<Aof>,
+    /// Files that `BGREWRITEAOF` writes while `appendonly` is off. They get the data of one moment, and no later writes.
+    single: Option<Aof>,
     /// The lock that keeps other nodes in the same directory from the files. Taken when they are first used.
     lock: Option<File>,
     location: AofLocation,
@@ -48,6 +52,7 @@ impl LogFile {
         let (folder, name) = (settings.text("appenddirname"), settings.text("appendfilename"));
         Self {
             aof: None,
+            single: None,
             lock: None,
             location: AofLocation::new(&config.dir(), folder, name),
             policy: policy(config),
@@ -110,14 +115,19 @@ impl LogFile {
         self.aof.as_ref()?.last_write_error()
     }
 
+    /// The files that a rewrite would be about.
+    fn rewritten(&self) -> Option<&Aof> {
+        self.aof.as_ref().or(self.single.as_ref())
+    }
+
     /// Whether a rewrite is observing the keyspace.
     pub(crate) fn is_walking(&self) -> bool {
-        self.aof.as_ref().is_some_and(Aof::walking)
+        self.rewritten().is_some_and(Aof::walking)
     }
 
     /// Whether work on the file can continue now.
     pub(crate) fn can_step(&self) -> bool {
-        self.aof.as_ref().is_some_and(|aof| aof.can_step() || aof.is_behind())
+        self.rewritten().is_some_and(|aof| aof.can_step() || aof.is_behind())
     }
 
     /// Locks the files for this node. In a cluster, the node has locked the whole directory already.
@@ -128,6 +138,23 @@ impl LogFile {
         if self.lock.is_none() && !config.settings.bool("cluster-enabled") {
             self.lock = Some(hold(&config.dir(), config.settings.text("appenddirname"))?);
         }
+        Ok(())
+    }
+
+    /// Begins to write the present data to files that are not continued.
+    fn begin_single(
+        &mut self,
+        config: &Config,
+        keyspace: &mut Keyspace,
+        aux: &Aux,
+        options: SaveOptions,
+    ) -> Result<(), AofError> {
+        self.hold(config).map_err(|error| AofError::Io {
+            doing: "lock",
+            path: self.location.dir().to_path_buf(),
+            source: std::io::Error::other(error),
+        })?;
+        self.single = Some(Aof::enable(self.location.clone(), self.policy, keyspace, aux, options)?);
         Ok(())
     }
 
@@ -144,7 +171,7 @@ impl LogFile {
     /// Cancels a running or requested rewrite.
     pub(crate) fn give_up_rewrite(&mut self, keyspace: &mut Keyspace) {
         (self.rewrite_scheduled, self.rewrite_due) = (false, false);
-        if let Some(aof) = &mut self.aof {
+        for aof in self.aof.iter_mut().chain(&mut self.single.take()) {
             aof.cancel_rewrite(keyspace);
         }
     }
@@ -158,8 +185,8 @@ impl LogFile {
     pub(crate) fn describe(&self, now: Instant, text: &mut String) {
         let rewrites = &self.rewrites;
         let mut line = |name: &str, value: &dyn Display| _ = write!(text, "{name}:{value}\r\n");
-        let rewriting = self.aof.as_ref().is_some_and(Aof::is_rewriting);
-        let rewrite_failed = self.aof.as_ref().is_some_and(Aof::last_rewrite_failed);
+        let rewriting = self.rewritten().is_some_and(Aof::is_rewriting);
+        let rewrite_failed = self.aof.as_ref().map_or(rewrites.failures > 0, Aof::last_rewrite_failed);
         line("aof_enabled", &u8::from(self.aof.is_some()));
         line("aof_rewrite_in_progress", &u8::from(rewriting));
         line("aof_rewrite_scheduled", &u8::from(self.rewrite_scheduled));
@@ -220,12 +247,12 @@ impl Server {
 
     /// Whether the append-only file is being rewritten.
     pub(crate) fn is_rewriting(&self) -> bool {
-        self.log.file.aof.as_ref().is_some_and(Aof::is_rewriting)
+        self.log.file.rewritten().is_some_and(Aof::is_rewriting)
     }
 
     /// `BGREWRITEAOF`. Returns true if the rewrite has begun, and false if it waits for a snapshot.
     pub(crate) fn ask_for_rewrite(&mut self) -> Result<bool, AofError> {
-        self.log.file.rewrite_scheduled = self.log.file.is_open();
+        self.log.file.rewrite_scheduled = true;
         self.start_rewrite()?;
         Ok(!self.log.file.rewrite_scheduled)
     }
@@ -239,11 +266,13 @@ impl Server {
         if self.replication.link().is_none() {
             self.log.set_stream_db(None);
         }
-        let aux = self.snapshot_aux();
+        let (aux, base_options) = (self.snapshot_aux(), self.base_options());
         let file = &mut self.log.file;
-        let Some(aof) = &mut file.aof else { return Ok(()) };
         file.rewrites.begin(self.clock.instant);
-        let begun = aof.start_rewrite(&mut self.keyspace, &aux);
+        let begun = match &mut file.aof {
+            Some(aof) => aof.start_rewrite(&mut self.keyspace, &aux),
+            None => file.begin_single(&self.config, &mut self.keyspace, &aux, base_options),
+        };
         if begun.is_err() {
             file.rewrites.end(self.clock.instant, false);
         }
@@ -256,20 +285,21 @@ impl Server {
         let percentage = settings.number("auto-aof-rewrite-percentage");
         let least = settings.number("auto-aof-rewrite-min-size");
         let file = &self.log.file;
-        let wanted =
-            |aof: &Aof| file.rewrite_scheduled || aof.rewrite_wanted(self.clock.instant, percentage, least);
-        let due = !self.is_walking() && file.aof.as_ref().is_some_and(wanted);
+        let wanted = |aof: &Aof| aof.rewrite_wanted(self.clock.instant, percentage, least);
+        let due = !self.is_walking() && (file.rewrite_scheduled || file.aof.as_ref().is_some_and(wanted));
         self.log.file.rewrite_due = due;
     }
 
     /// Continues a rewrite. Begins one that is due, as soon as it takes only a moment to begin.
     pub(in crate::server) fn step_rewrite(&mut self) {
         let (now, file) = (self.clock.instant, &mut self.log.file);
-        let outcome = file.aof.as_mut().and_then(|aof| aof.poll(&mut self.keyspace, STEP_BYTES));
-        if let Some(aof) = &file.aof {
+        let rewritten = file.aof.as_mut().or(file.single.as_mut());
+        let outcome = rewritten.and_then(|aof| aof.poll(&mut self.keyspace, STEP_BYTES));
+        if let Some(aof) = file.rewritten() {
             aof.hold_back();
         }
         if let Some(outcome) = outcome {
+            file.single = None;
             file.rewrites.end(now, outcome.is_ok());
             match outcome {
                 Ok(()) => notice!("Background AOF rewrite finished successfully"),
@@ -277,7 +307,7 @@ impl Server {
             }
         }
         if file.rewrite_due
-            && file.aof.as_mut().is_some_and(|aof| aof.settle(now))
+            && file.aof.as_mut().is_none_or(|aof| aof.settle(now))
             && let Err(error) = self.start_rewrite()
         {
             warning!("{error}");
@@ -313,6 +343,7 @@ impl Server {
             job.sinks.iter().for_each(|&key| self.clients.doom(key));
         }
         self.abort_sync_job();
+        self.log.file.give_up_rewrite(&mut self.keyspace);
         let (location, policy) = (self.log.file.location.clone(), self.log.file.policy);
         let (aux, base_options) = (self.snapshot_aux(), self.base_options());
         match Aof::enable(location, policy, &mut self.keyspace, &aux, base_options) {
@@ -328,13 +359,12 @@ impl Server {
     pub(in crate::server) fn close_aof(&mut self) {
         let file = &mut self.log.file;
         file.synced = 0;
-        (file.rewrite_scheduled, file.rewrite_due) = (false, false);
-        if let Some(mut aof) = file.aof.take() {
+        if let Some(aof) = &mut file.aof {
             aof.finish_rewrite(&mut self.keyspace);
-            aof.cancel_rewrite(&mut self.keyspace);
-            if let Err(error) = aof.close() {
-                warning!("{error}");
-            }
+        }
+        file.give_up_rewrite(&mut self.keyspace);
+        if let Some(Err(error)) = file.aof.take().map(|mut aof| aof.close()) {
+            warning!("{error}");
         }
     }
 }

@@ -31,6 +31,8 @@ const REASON: Duration = Duration::from_millis(500);
 pub(super) struct Orders {
     waiting: VecDeque<Record>,
     present: Option<Present>,
+    /// Whether moves stop before they hold writes, for tests.
+    stalled: bool,
 }
 
 /// The move of this node's offer. An offer without it is from before a restart, or from a replaced master.
@@ -114,6 +116,11 @@ impl Server {
             self.shard.moves.journal.add_ended(Record { state: State::Cancelled, ..record });
         }
         Ok(())
+    }
+
+    /// `DEBUG SLOTMIGRATION PREVENT-PAUSE`: lets moves stop before they hold writes, or go on.
+    pub(crate) fn stall_moves(&mut self, stalled: bool) {
+        self.shard.moves.orders.stalled = stalled;
     }
 
     /// `CLUSTER KV-EXPORT`: the taker asks for the keys of an offer. From now on its connection receives commands.
@@ -202,7 +209,7 @@ impl Server {
         match self.shard.moves.export.as_ref().and_then(Export::held_until) {
             Some(_) if answer == Some(&Taking::Complete) => Step::Give,
             Some(until) if now >= until => fail("the target did not get the last writes in time"),
-            None if self.is_nearly_sent() => Step::Hold,
+            None if self.is_nearly_sent() && !self.shard.moves.orders.stalled => Step::Hold,
             _ => Step::Wait,
         }
     }

@@ -181,11 +181,13 @@ impl Server {
     pub(in crate::server) fn step_moves(&mut self) {
         self.step_export();
         self.step_import();
+        let purged = self.shard.moves.purging.is_some();
         self.step_purge();
         let Moves { export, import, .. } = &self.shard.moves;
         let awaits_step = export.as_ref().is_some_and(|export| export.state() == State::Following)
             || import.as_ref().is_some_and(|import| import.state() == State::Complete);
-        if awaits_step && self.routing.roster().is_some() {
+        let is_clean = purged && self.shard.moves.purging.is_none();
+        if (awaits_step || is_clean) && self.routing.roster().is_some() {
             self.settle_moves();
         }
     }

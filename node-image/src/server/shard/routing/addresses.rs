@@ -7,6 +7,7 @@ use kv_core::id::NodeId;
 use kv_core::shard::{ExternalAddress, NodeAddress};
 
 use super::{EndpointType, Routing, Side};
+use crate::roster::ForClients;
 
 impl Routing {
     /// The addresses of a node: its IP address, then its host name.
@@ -30,6 +31,20 @@ impl Routing {
     #[must_use]
     pub fn address_on(&self, id: NodeId, side: Side) -> Option<Cow<'_, NodeAddress>> {
         let address = self.address(id)?;
+        if let Some(told) = self.for_clients(id) {
+            let ip = match self.entered_at.to_canonical() {
+                IpAddr::V4(_) => told.ipv4.map(IpAddr::from),
+                IpAddr::V6(_) => told.ipv6.map(IpAddr::from),
+            };
+            if ip.is_some() || told.port.is_some() {
+                let ip = ip.map_or_else(|| address.ip.clone(), |ip| ip.to_string());
+                return Some(Cow::Owned(NodeAddress {
+                    ip,
+                    port: told.port.unwrap_or(address.port),
+                    ..address.clone()
+                }));
+            }
+        }
         if side == Side::Internal {
             return Some(Cow::Borrowed(address));
         }
@@ -37,8 +52,15 @@ impl Routing {
         Some(Cow::Owned(NodeAddress { ip: host, hostname, port, bus_port: address.bus_port, external: None }))
     }
 
+    /// What a node without an operator announces only to clients.
+    #[must_use]
+    pub fn for_clients(&self, id: NodeId) -> Option<&ForClients> {
+        self.roster.as_ref()?.cards().get(&id).map(|card| &card.clients)
+    }
+
     /// Sets the address over which the present client came.
     pub fn note_arrival(&mut self, address: IpAddr) {
+        self.entered_at = address;
         let is_shown = self.endpoint_type == EndpointType::Arrival;
         if is_shown && self.arrival.as_ref().is_none_or(|(known, _)| *known != address) {
             self.arrival = Some((address, address.to_canonical().to_string()));

@@ -59,12 +59,15 @@ impl Routing {
         let Some(present) = &self.roster else { return Ok(()) };
         let id = if hard { random_node_id()? } else { present.me() };
         let (before, mut roster) = (present.own(), Roster::new(id));
+        // The shard that the node leaves may have the node's id.
+        let shard = if hard { None } else { Some(random_node_id()?) };
         roster.amend(|own| {
             // Nodes that still know this one must accept the new card as the newer one.
             own.revision = before.revision;
             own.epoch = if hard { own.epoch } else { before.epoch };
             (own.ip, own.hostname, own.port, own.bus_port) =
                 (before.ip, before.hostname, before.port, before.bus_port);
+            (own.clients, own.shard) = (before.clients, shard);
         });
         self.file.update(|state| {
             state.id = id;

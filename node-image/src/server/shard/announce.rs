@@ -1,0 +1,57 @@
+//! What a node without an operator announces of itself: the directives `cluster-announce-*` and `availability-zone`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::str::FromStr;
+
+use crate::roster::ForClients;
+use crate::server::Server;
+use crate::warning;
+
+impl Server {
+    /// Writes these directives into the card of this node.
+    pub(in crate::server) fn update_card(&mut self) {
+        let settings = &self.config.settings;
+        let tls = settings.bool("tls-cluster");
+        let port = |name: &str| u16::try_from(settings.number(name)).ok().filter(|port| *port > 0);
+        let announced = port(if tls { "cluster-announce-tls-port" } else { "cluster-announce-port" });
+        let announced = announced.unwrap_or(self.port_for("tls-cluster"));
+        let bus_port = port("cluster-announce-bus-port").unwrap_or(announced.saturating_add(10_000));
+        let [ip, hostname] =
+            ["cluster-announce-ip", "cluster-announce-hostname"].map(|name| settings.text(name).to_owned());
+        let clients = ForClients {
+            ipv4: self.address_in::<Ipv4Addr>("cluster-announce-client-ipv4"),
+            ipv6: self.address_in::<Ipv6Addr>("cluster-announce-client-ipv6"),
+            port: port(if tls { "cluster-announce-client-tls-port" } else { "cluster-announce-client-port" }),
+            zone: settings.text("availability-zone").to_owned(),
+        };
+        let revised = self.revise(|roster| {
+            roster.amend(|own| {
+                (own.port, own.bus_port, own.hostname, own.clients) =
+                    (announced, bus_port, hostname, clients);
+                if !ip.is_empty() {
+                    own.ip = ip;
+                } else if !is_own(&own.ip) {
+                    own.ip.clear(); // it is learned from the next connection
+                }
+            });
+        });
+        if let Err(error) = revised {
+            warning!("{error}");
+        }
+    }
+
+    /// The address in a directive, if it is set and of this kind.
+    fn address_in<T: FromStr>(&self, directive: &str) -> Option<T> {
+        let text = self.config.settings.text(directive);
+        let address = text.parse().ok();
+        if address.is_none() && !text.is_empty() {
+            warning!("{directive} is ignored: {text:?} is no address of that kind");
+        }
+        address
+    }
+}
+
+/// Whether an address belongs to this machine.
+fn is_own(ip: &str) -> bool {
+    ip.parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+}
