@@ -56,6 +56,18 @@ fn what_a_user_lacks_is_refused_logged_and_counted() {
 }
 
 #[test]
+fn an_unknown_subcommand_is_no_denial() {
+    let node = with_app("+get");
+    play(
+        &node,
+        "app AUTH app any => +OK
+        app CLIENT MAINT_NOTIFICATIONS ON => -ERR unknown subcommand
+        app CLIENT ID => -NOPERM",
+    );
+    assert_eq!(node.info("acl_access_denied_cmd"), "1");
+}
+
+#[test]
 fn lost_rights_count_for_queued_and_waiting_commands() {
     play(
         &with_app("~a ~b ~list +@all"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::acl::{self, Context, Denial, Reason, Refused, Request};
-use crate::command::{Args, CommandError, CommandSpec};
+use crate::command::{Args, CommandError, CommandSpec, Flags, help};
 use crate::server::{Client, ClientKey, Scope, Server, Transaction, User};
 
 /// Why a client's user may not run a command.
@@ -100,6 +100,13 @@ impl Server {
         moment: Moment,
     ) -> CommandError {
         let denial = match objection {
+            // Libraries try subcommands of other servers at each login, which must not fill `ACL LOG`. `CLUSTER` has
+            // subcommands for other nodes that are not described.
+            Objection::Lacks(_)
+                if spec.flags.contains(Flags::CONTAINER) && args.len() > 1 && spec.name != "cluster" =>
+            {
+                return help::unknown(args);
+            }
             Objection::Lacks(denial) => denial,
             Objection::Lookup(option) => {
                 let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
