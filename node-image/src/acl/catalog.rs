@@ -35,7 +35,7 @@ pub const CATEGORIES: [&str; 22] = [
 ];
 
 /// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.
-const ELSEWHERE: &[&str] = &["client|import-source", "lolwut"];
+const ELSEWHERE: &[&str] = &["client|import-source"];
 
 /// Whether a command exists in Valkey, if not here.
 pub(super) fn is_elsewhere(name: &str) -> bool {

@@ -3,8 +3,8 @@
 use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Handler, Wait, as_asked};
 use crate::keyspace::ExpiryMode;
 use crate::resp::Reply;
-use crate::server::gate::admission::Verdict;
-use crate::server::{Blocked, ClientKey, Excess, Server};
+use crate::server::gate::admission::{Verdict, not_logged_in};
+use crate::server::{Blocked, ClientKey, Excess, Server, User};
 
 impl Server {
     /// Runs a client's request. `spec` is the command with the name in the request. Returns false if the request is
@@ -22,7 +22,9 @@ impl Server {
             }
             let start = self.begin_reply(key, "");
             self.abort_transaction(key);
-            self.refuse(key, &unknown_command(args));
+            // A stranger does not learn which commands there are.
+            let is_stranger = self.clients.get(key).is_some_and(|client| client.user == User::Nobody);
+            self.refuse(key, &if is_stranger { not_logged_in() } else { unknown_command(args) });
             self.end_reply(key, start);
             return true;
         };

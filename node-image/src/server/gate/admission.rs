@@ -341,14 +341,17 @@ pub(in crate::server) fn out_of_memory() -> CommandError {
 
 /// Whether the request is well-formed, and the client has been let in.
 fn check_client(client: &Client, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
-    spec.check(args)?;
     if client.reserved && !client.user.is_peer() && !spec.flags.contains(Flags::NO_AUTH) {
         return Err(CommandError::text("ERR max number of clients reached"));
     }
     if client.user == User::Nobody && !spec.flags.contains(Flags::NO_AUTH) {
-        return Err(CommandError::text("NOAUTH Authentication required."));
+        return Err(not_logged_in());
     }
-    Ok(())
+    spec.check(args)
+}
+
+pub(in crate::server) fn not_logged_in() -> CommandError {
+    CommandError::text("NOAUTH Authentication required.")
 }
 
 /// Whether the kind of user may run a command. Clients may run all but `KV`; the operator and nodes have lists.
