@@ -34,14 +34,6 @@ pub const CATEGORIES: [&str; 22] = [
     "bloom",
 ];
 
-/// Commands of Valkey 9.1 that the node may lack. Rules can name them, so that files of Valkey can be read.
-const ELSEWHERE: &[&str] = &["client|import-source"];
-
-/// Whether a command exists in Valkey, if not here.
-pub(super) fn is_elsewhere(name: &str) -> bool {
-    ELSEWHERE.contains(&name)
-}
-
 /// A set of categories. Each has the bit of its place in [`CATEGORIES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Categories(u32);

@@ -1,6 +1,6 @@
 //! Which commands a selector allows.
 
-use super::catalog::{CATALOG, Categories, Facts, is_elsewhere};
+use super::catalog::{CATALOG, Categories, Facts};
 use super::rule::Problem;
 use crate::command::{Args, Flags};
 
@@ -31,7 +31,7 @@ impl Commands {
             self.set(allow, |facts| facts.categories.intersect(category));
         } else if let Some(found) = CATALOG.named(name) {
             self.set(allow, |facts| facts.id == found.id);
-        } else if !is_elsewhere(name) {
+        } else {
             let (command, first) = name.rsplit_once('|').filter(|_| allow).ok_or(Problem::Unknown)?;
             self.allow_first(command, first)?;
         }

@@ -1,6 +1,6 @@
 //! Where the replies of other servers are known to differ. docs/compatibility.md lists the rows for Valkey.
 
-use kv_node::resp::parse_i64;
+use kv_node::resp::{parse_f64, parse_i64};
 
 use Kind::{Redis7, Redis8, Valkey};
 
@@ -35,6 +35,9 @@ const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
     (Redis7, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis7, "", "", "", "-ERR invalid cursor"),
     (Redis8, "SORT", "", "-ERR One or more scores can't be converted", ""),
+    // Valkey refuses a comparison together with these.
+    (Redis8, "SET", "NX", "", "-ERR syntax error"),
+    (Redis8, "SET", "XX", "", "-ERR syntax error"),
     (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis8, "", "", "", "-ERR invalid cursor"),
     // It has more fields, and does not record the gaps that trimming with ACKED leaves.
@@ -74,12 +77,22 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
         "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
         // Redis gives two replies to a digest of the wrong length and GET.
         "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),
+        // Valkey overlooks places in a polygon that reaches around more than half of the earth.
+        "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 180.0,
         // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
         _ if name.starts_with('Z') && name.contains("RANGE") => {
             command.windows(2).any(|pair| pair[0] == b"LIMIT" && pair[1].starts_with(b"-"))
         }
         _ => false,
     }
+}
+
+/// How many degrees are between the most western and the most eastern corner; 0 without a polygon.
+fn longitudes_of_polygon(command: &[Vec<u8>]) -> f64 {
+    let corners = command.iter().skip_while(|arg| *arg != b"BYPOLYGON").skip(2);
+    let longitudes = corners.map_while(|arg| parse_f64(arg)).step_by(2);
+    let (west, east) = (longitudes.clone().reduce(f64::min), longitudes.reduce(f64::max));
+    east.unwrap_or(0.0) - west.unwrap_or(0.0)
 }
 
 fn has_changed_since_7(name: &str, command: &[Vec<u8>]) -> bool {

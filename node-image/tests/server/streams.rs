@@ -1,7 +1,7 @@
 //! Streams as clients see them: waiting for entries, groups, and what stays after a restart, on a replica and in a script.
 
 use crate::support::content::{assert_same, content, fill};
-use crate::support::wire::{Wire, blocked, compare, transcript};
+use crate::support::wire::{Wire, blocked, compare, expect, transcript};
 use crate::support::{Process, Run, until};
 
 #[test]
@@ -42,6 +42,13 @@ fn who_waits_gets_entries_as_in_redis() {
 }
 
 #[test]
+fn wrong_arguments_are_refused_in_the_words_of_valkey_where_redis_7_has_others() {
+    let script = "XREAD STREAMS s s 0 -> -ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.
+        XREADGROUP GROUP g c STREAMS s s 0 -> -ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified.";
+    expect(&Process::node(&[]), script);
+}
+
+#[test]
 fn wrong_arguments_are_refused_as_in_redis() {
     compare(
         "a XADD s 1-1 f
@@ -62,7 +69,6 @@ fn wrong_arguments_are_refused_as_in_redis() {
          a XRANGE s - + COUNT
          a XRANGE s - + COUNT 0
          a XREAD STREAMS s
-         a XREAD STREAMS s s 0
          a XREAD BLOCK -1 STREAMS s 0
          a XREAD BLOCK x STREAMS s 0
          a XREAD GROUP g c STREAMS s 0
