@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::data::clamp_range;
+use super::popcount::ones;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::Expire;
@@ -46,7 +47,7 @@ fn setbit(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         let mask = 0x80 >> (offset % 8);
         let byte = byte.unwrap_or(0);
         let byte = if on { byte | mask } else { byte & !mask };
-        ctx.keyspace.update_str(at, key, |value| value.overwrite(offset / 8, &[byte]))?;
+        ctx.keyspace.patch_str(at, key, offset / 8, &[byte])?;
         ctx.effects.changed(1);
     }
     ctx.reply.one_or_zero(before);
@@ -97,15 +98,12 @@ fn count_bits(bytes: &[u8], range: &Range<usize>) -> usize {
         return 0;
     }
     let whole = bytes.get(range.start / 8..range.end.div_ceil(8)).unwrap_or_default();
-    let (words, rest) = whole.as_chunks::<8>();
-    let words: usize = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize).sum();
-    let rest: usize = rest.iter().map(|byte| byte.count_ones() as usize).sum();
     let first = whole.first().map_or(0, |byte| byte & !(0xff >> (range.start % 8)));
     let last = whole
         .last()
         .filter(|_| !range.end.is_multiple_of(8))
         .map_or(0, |byte| byte & (0xff >> (range.end % 8)));
-    words + rest - (first.count_ones() + last.count_ones()) as usize
+    ones(whole) - (first.count_ones() + last.count_ones()) as usize
 }
 
 /// The position of the first bit that is set, or, if `set` is false, of the first clear bit.

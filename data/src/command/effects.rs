@@ -38,6 +38,8 @@ pub struct Effects {
     dirty: u64,
     instead: Option<Vec<Argv>>,
     wait: Option<Box<Wait>>,
+    /// An earlier command, whose memory the next one uses again.
+    spare: Vec<Argv>,
 }
 
 impl Effects {
@@ -48,8 +50,31 @@ impl Effects {
 
     /// Records a command to replicate in place of the one that runs. Several calls add up, in order.
     pub fn replicate(&mut self, argv: &[&[u8]]) {
-        let argv = argv.iter().map(|arg| arg.to_vec()).collect();
-        self.instead.get_or_insert_default().push(argv);
+        let commands = self.instead.get_or_insert_with(|| std::mem::take(&mut self.spare));
+        // A spare list has one command, whose name is empty.
+        if commands.first().and_then(|first| first.first()).is_none_or(|name| !name.is_empty()) {
+            commands.push(Argv::new());
+        }
+        let Some(command) = commands.last_mut() else { return };
+        command.resize_with(argv.len(), Vec::new);
+        for (to, from) in command.iter_mut().zip(argv) {
+            to.clear();
+            to.extend_from_slice(from);
+        }
+    }
+
+    /// Takes back the result of [`Effects::take_instead`], so that the next command needs no allocation.
+    pub fn recycle(&mut self, mut commands: Vec<Argv>) {
+        /// The most bytes that are kept.
+        const KEPT: usize = 16 * 1024;
+        if let [command] = commands.as_mut_slice()
+            && command.capacity() * size_of::<Vec<u8>>() + command.iter().map(Vec::capacity).sum::<usize>()
+                <= KEPT
+            && let Some(name) = command.first_mut()
+        {
+            name.clear();
+            self.spare = commands;
+        }
     }
 
     /// Records that the command found nothing, and should run again when there is something for it. The reply that was
@@ -91,6 +116,29 @@ impl Effects {
         }
         if self.wait.is_some() {
             self.wait = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_of_a_recycled_command_is_replicated_again() {
+        let mut effects = Effects::default();
+        let rounds: [&[&[&[u8]]]; 4] = [
+            &[&[b"SET", b"key", b"value", b"PXAT", b"1"]],
+            &[&[b"DEL", b"k"]],
+            &[&[b"DEL", b"other"], &[b"SADD", b"other", b""]],
+            &[&[b"PERSIST", b"k"]],
+        ];
+        for commands in rounds {
+            assert_eq!(effects.take_instead(), None);
+            commands.iter().for_each(|command| effects.replicate(command));
+            let taken = effects.take_instead().unwrap();
+            assert_eq!(taken, commands);
+            effects.recycle(taken);
         }
     }
 }

@@ -1,13 +1,15 @@
 //! Commands on places: sorted sets whose scores are geohashes.
 
+use arrayvec::ArrayString;
+
 use super::decimal::trimmed;
 use super::geohash::{Place, Shape, scores_within};
 use super::polygon::Polygon;
 use super::spec::data_commands;
-use super::zranges::store_members;
+use super::zranges::{Members, store_members};
 use super::zsets::zadd;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
-use crate::keyspace::value::ZSet;
+use crate::keyspace::value::{Text, ZSet};
 use crate::resp::{Protocol, Reply, format_float};
 
 data_commands! { Geo;
@@ -50,8 +52,14 @@ fn place_of(set: &ZSet, member: &[u8]) -> Option<Place> {
     set.score(member).map(Place::of_score)
 }
 
+/// Replies with a distance, to four digits after the point.
 fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
-    reply.bulk(format!("{distance:.4}").as_bytes());
+    let parts = (distance * 1e4).round_ties_even() as u64;
+    let mut text = ArrayString::<32>::new();
+    text.push_str(itoa::Buffer::new().format(parts / 10_000));
+    text.push('.');
+    text.push_str(itoa::Buffer::new().format(10_000 + parts % 10_000).get(1..).unwrap_or_default());
+    reply.bulk(text.as_bytes());
 }
 
 /// Replies with a place as two numbers with all their digits.
@@ -335,7 +343,7 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the members found, in the requested order.
-    fn run(&self, set: &ZSet) -> Vec<Found> {
+    fn run<'s>(&self, set: &'s ZSet) -> Vec<Found<'s>> {
         match (&self.polygon, self.centre, self.shape) {
             (Some(polygon), ..) => {
                 let centre = polygon.centre();
@@ -350,19 +358,26 @@ impl<'a> Query<'a> {
     }
 
     /// Searches these ranges of scores. `reach` returns the distance of a place that is within the area.
-    fn find(&self, set: &ZSet, scores: Vec<(f64, f64)>, reach: impl Fn(Place) -> Option<f64>) -> Vec<Found> {
+    fn find<'s>(
+        &self,
+        set: &'s ZSet,
+        scores: Vec<(f64, f64)>,
+        reach: impl Fn(Place) -> Option<f64>,
+    ) -> Vec<Found<'s>> {
         let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
-        let places = scores.into_iter().flat_map(|(from, to)| {
-            let positions =
-                set.partition_point(|score, _| score < from)..set.partition_point(|score, _| score < to);
-            set.range(positions)
-        });
-        let found = places.filter_map(|(score, member)| {
+        let test = |score| {
             let place = Place::of_score(score);
-            let distance = reach(place)?;
-            Some(Found { member: member.into(), score, place, distance })
-        });
-        let mut found: Vec<Found> = found.take(enough).collect();
+            Some((score, place, reach(place)?))
+        };
+        let mut found = Vec::with_capacity(12);
+        for (from, to) in scores {
+            if found.len() < enough {
+                set.search(from..to, test, |(score, place, distance), member| {
+                    found.push(Found { member, score, place, distance });
+                    found.len() < enough
+                });
+            }
+        }
         // COUNT without ANY and without an order means the nearest members.
         let order = self.order.or(self.count.filter(|_| !self.any).map(|_| Order::Nearest));
         match order {
@@ -374,7 +389,7 @@ impl<'a> Query<'a> {
         found
     }
 
-    fn reply(&self, reply: &mut Reply<'_>, found: &[Found]) {
+    fn reply(&self, reply: &mut Reply<'_>, found: &[Found<'_>]) {
         let extras =
             [self.with_distance, self.with_hash, self.with_place].iter().filter(|with| **with).count();
         reply.array(found.len());
@@ -398,8 +413,8 @@ impl<'a> Query<'a> {
 
 /// A member that was found.
 #[derive(Debug)]
-struct Found {
-    member: Box<[u8]>,
+struct Found<'a> {
+    member: Text<'a>,
     score: f64,
     place: Place,
     /// The distance from the centre, in metres.
@@ -416,8 +431,9 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
         query.reply(&mut ctx.reply, &found);
         return Ok(());
     };
-    let score = |found: &Found| if query.store_distances { found.distance / query.unit } else { found.score };
-    let members: Vec<(f64, &[u8])> = found.iter().map(|found| (score(found), &*found.member)).collect();
+    let score =
+        |found: &Found<'_>| if query.store_distances { found.distance / query.unit } else { found.score };
+    let members: Members = found.iter().map(|found| (score(found), found.member.into())).collect();
     store_members(ctx, target, &members);
     // A Redis knows no polygons.
     if query.polygon.is_some() && ctx.effects.dirty() > 0 || query.count.is_some() && !members.is_empty() {
@@ -427,12 +443,12 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
 }
 
 /// Replicates the stored members one by one. If several places are equally far away, a Redis might choose others.
-fn replicate_chosen(ctx: &mut Ctx<'_>, target: &[u8], members: &[(f64, &[u8])]) {
+fn replicate_chosen(ctx: &mut Ctx<'_>, target: &[u8], members: &Members) {
     ctx.effects.replicate(&[b"DEL", target]);
     for some in members.chunks(AT_ONCE) {
         let scores: Vec<String> = some.iter().map(|(score, _)| format_float(*score)).collect();
         let mut argv: Vec<&[u8]> = vec![b"ZADD", target];
-        argv.extend(scores.iter().zip(some).flat_map(|(score, (_, member))| [score.as_bytes(), member]));
+        argv.extend(scores.iter().zip(some).flat_map(|(score, (_, member))| [score.as_bytes(), &**member]));
         ctx.effects.replicate(&argv);
     }
 }

@@ -182,6 +182,8 @@ impl Shape {
     /// The distance of a place from `centre`, if the place is within the shape.
     pub(super) fn reach(self, centre: Place, place: Place) -> Option<f64> {
         match self {
+            // This needs no trigonometry. The millimetre leaves places near the edge to the exact formula.
+            Self::Circle { radius } if place.way_north(centre) > radius + 1e-3 => None,
             Self::Circle { radius } => Some(centre.distance(place)).filter(|distance| *distance <= radius),
             Self::Box { width, height } => {
                 let beside = Place { longitude: centre.longitude, ..place };

@@ -26,6 +26,7 @@ mod keys;
 mod lcs;
 mod lists;
 mod polygon;
+mod popcount;
 mod sample;
 mod scan;
 mod sets;

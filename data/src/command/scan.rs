@@ -4,6 +4,7 @@ use super::glob::glob_match;
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::{At, ExpiryMode};
+use crate::resp::Reply;
 
 data_commands! { Generic;
     "scan" -2 [READONLY] KeySpec::None, "2.8.0", scan, "Iterates over the key names in the database.";
@@ -93,12 +94,16 @@ impl<'a> ScanOptions<'a> {
 impl Ctx<'_> {
     /// Replies as SCAN does: the cursor, then the items.
     pub(super) fn reply_scan<T: AsRef<[u8]>>(&mut self, cursor: u64, items: &[T]) {
-        self.reply.array(2);
-        self.reply.bulk(itoa::Buffer::new().format(cursor).as_bytes());
-        self.reply.array(items.len());
+        self.begin_scan_reply(cursor, items.len());
         for item in items {
             self.reply.bulk(item.as_ref());
         }
+    }
+
+    fn begin_scan_reply(&mut self, cursor: u64, items: usize) {
+        self.reply.array(2);
+        self.reply.bulk(itoa::Buffer::new().format(cursor).as_bytes());
+        self.reply.array(items);
     }
 }
 
@@ -110,7 +115,8 @@ fn expiry_clock(ctx: &Ctx<'_>) -> u64 {
 /// A master removes the expired keys that the scan would have shown.
 fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = ScanOptions::parse(args, 1, Own::Type)?;
-    let mut keys: Vec<Box<[u8]>> = Vec::new();
+    let (mut keys, mut count) = (Vec::with_capacity(1024), 0);
+    let mut shown = Reply::new(&mut keys, ctx.reply.protocol());
     let mut expired: Vec<Box<[u8]>> = Vec::new();
     let (at, now) = (ctx.at(), expiry_clock(ctx));
     let next = ctx.keyspace.scan(At { now: 0, ..at }, options.cursor, options.count, |entry| {
@@ -118,12 +124,16 @@ fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             .type_name
             .is_none_or(|name| name.eq_ignore_ascii_case(entry.value.type_name().as_bytes()));
         if of_type && options.shows(entry.key) {
-            let list = if entry.is_expired(now) { &mut expired } else { &mut keys };
-            list.push(entry.key.into());
+            if entry.is_expired(now) {
+                return expired.push(entry.key.into());
+            }
+            shown.bulk(entry.key);
+            count += 1;
         }
     });
     expired.iter().for_each(|key| ctx.keyspace.expire_if_due(at, key));
-    ctx.reply_scan(next, &keys);
+    ctx.begin_scan_reply(next, count);
+    ctx.reply.raw(&keys);
     Ok(())
 }
 

@@ -54,9 +54,15 @@ fn get(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn mget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     ctx.reply.array(args.len() - 1);
-    for key in args.from(1) {
-        ctx.reply.bulk_or_nil(ctx.keyspace.read_str(at, key).unwrap_or_default());
-    }
+    let reply = &mut ctx.reply;
+    ctx.keyspace.for_each_key(
+        at.db,
+        args.from(1),
+        |key| *key,
+        |keyspace, key| {
+            reply.bulk_or_nil(keyspace.read_str(at, key).unwrap_or_default());
+        },
+    );
     Ok(())
 }
 
@@ -338,9 +344,16 @@ fn paired<'a>(ctx: &Ctx<'_>, words: &[&'a [u8]]) -> Result<Vec<Pair<'a>>, Comman
 }
 
 fn mset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    for (key, value) in pairs(ctx, args)? {
-        store(ctx, key, value, Expire::Never, false);
-    }
+    let (at, pairs) = (ctx.at(), pairs(ctx, args)?);
+    ctx.keyspace.for_each_key(
+        at.db,
+        &pairs,
+        |(key, _)| *key,
+        |keyspace, (key, value)| {
+            keyspace.set_str(at, key, value, Expire::Never);
+        },
+    );
+    ctx.effects.changed(pairs.len());
     ctx.reply.ok();
     Ok(())
 }
@@ -387,8 +400,8 @@ fn append(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let len = ctx.keyspace.read_str(at, key)?.map(<[u8]>::len);
     let total = len.unwrap_or(0) + tail.len();
     ctx.check_length(total)?;
-    if len.is_some() {
-        ctx.keyspace.update_str(at, key, |value| value.append(tail))?;
+    if let Some(len) = len {
+        ctx.keyspace.patch_str(at, key, len, tail)?;
     } else {
         ctx.keyspace.set_str(at, key, tail, Expire::Never);
     }
@@ -418,11 +431,8 @@ fn setrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     ctx.check_length(offset.saturating_add(part.len()))?;
-    let len = ctx.keyspace.update_str(at, key, |value| {
-        value.overwrite(offset, part);
-        value.len()
-    })?;
+    ctx.keyspace.patch_str(at, key, offset, part)?;
     ctx.effects.changed(1);
-    ctx.reply.count(len);
+    ctx.reply.count(len.max(offset + part.len()));
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::Expire;
 use crate::keyspace::value::{Kind, ZSet};
-use crate::resp::{Protocol, parse_f64};
+use crate::resp::{Protocol, Reply, parse_f64};
 
 data_commands! { SortedSet;
     "zrange" -4 [READONLY] KeySpec::FIRST, "1.2.0", zrange, "Returns members in a sorted set within a range of indexes.";
@@ -115,10 +115,9 @@ impl<'a> Bounds<'a> {
                 if reverse { (len - range.end, len - range.start) } else { (range.start, range.end) }
             }
             Self::Score(min, max) => {
-                let below = |score: f64, _: &[u8]| score < min.score || (min.exclusive && score == min.score);
-                let within =
-                    |score: f64, _: &[u8]| score < max.score || (!max.exclusive && score == max.score);
-                (set.partition_point(below), set.partition_point(within))
+                let below = |score: f64| score < min.score || (min.exclusive && score == min.score);
+                let within = |score: f64| score < max.score || (!max.exclusive && score == max.score);
+                (set.rank_of_score(below), set.rank_of_score(within))
             }
             Self::Lex(min, max) => {
                 (min.position(set, min.is_exclusive()), max.position(set, !max.is_exclusive()))
@@ -208,15 +207,38 @@ impl<'a> Query<'a> {
 
 /// Replies with members, and with their scores if requested: as pairs in RESP3, as a flat list in RESP2.
 pub(super) fn reply_members<T: AsRef<[u8]>>(ctx: &mut Ctx<'_>, members: &[(f64, T)], with_scores: bool) {
-    let paired = with_scores && ctx.reply.protocol() == Protocol::Resp3;
-    ctx.reply.array(if with_scores && !paired { members.len() * 2 } else { members.len() });
-    for (score, member) in members {
-        if paired {
-            ctx.reply.array(2);
+    let layout = Layout::begin(&mut ctx.reply, members.len(), with_scores);
+    members.iter().for_each(|(score, member)| layout.write(&mut ctx.reply, *score, member.as_ref()));
+}
+
+/// The form of a reply with members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    Names,
+    Flat,
+    Pairs,
+}
+
+impl Layout {
+    /// Writes the head of a reply with `count` members.
+    fn begin(reply: &mut Reply<'_>, count: usize, with_scores: bool) -> Self {
+        let layout = match (with_scores, reply.protocol()) {
+            (false, _) => Self::Names,
+            (true, Protocol::Resp2) => Self::Flat,
+            (true, Protocol::Resp3) => Self::Pairs,
+        };
+        reply.array(if layout == Self::Flat { count * 2 } else { count });
+        layout
+    }
+
+    #[inline]
+    fn write(self, reply: &mut Reply<'_>, score: f64, member: &[u8]) {
+        if self == Self::Pairs {
+            reply.array(2);
         }
-        ctx.reply.bulk(member.as_ref());
-        if with_scores {
-            ctx.reply.double(*score);
+        reply.bulk(member);
+        if self != Self::Names {
+            reply.double(score);
         }
     }
 }
@@ -238,8 +260,15 @@ pub(super) fn store_members<T: AsRef<[u8]>>(ctx: &mut Ctx<'_>, key: &[u8], membe
 
 fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>) -> CommandResult {
     let query = Query::parse(args, 2, by, reverse, false)?;
-    let members = query.run(ctx, args.at(1))?;
-    reply_members(ctx, &members, query.with_scores);
+    let Some(set) = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))? else {
+        ctx.reply.array(0);
+        return Ok(());
+    };
+    let (positions, reply) = (query.positions(set), &mut ctx.reply);
+    match Layout::begin(reply, positions.len(), query.with_scores) {
+        Layout::Names => set.each(positions, query.reverse, |_, member| reply.bulk(member)),
+        layout => set.each(positions, query.reverse, |score, member| layout.write(reply, score, member)),
+    }
     Ok(())
 }
 

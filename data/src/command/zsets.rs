@@ -208,8 +208,8 @@ fn rank(ctx: &mut Ctx<'_>, args: Args<'_>, reverse: bool) -> CommandResult {
     }
     let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
     let found = set.and_then(|set| {
-        let rank = set.rank(args.at(2))?;
-        Some((if reverse { set.len() - 1 - rank } else { rank }, set.score(args.at(2))?))
+        let (rank, score) = set.locate(args.at(2))?;
+        Some((if reverse { set.len() - 1 - rank } else { rank }, score))
     });
     match found {
         Some((rank, score)) if with_score => {

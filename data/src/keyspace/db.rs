@@ -6,7 +6,7 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 
 use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
-use super::page::NewValue;
+use super::page::{NewValue, Page};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::value::{Value, ValueRef};
@@ -100,21 +100,30 @@ impl Db {
     /// See [`super::Keyspace::warm`]. Each pass needs the memory that the pass before it loaded. Within a pass the
     /// loads are independent, so the processor runs many of them at once.
     pub(super) fn warm(&self, addresses: impl Iterator<Item = Address>) {
-        let mut tables: ArrayVec<(&SlotTable, KeyHash), MOST_WARMED> = ArrayVec::new();
-        let wanted = addresses.filter_map(|address| Some((self.slot(address.slot)?, address.hash)));
-        tables.extend(wanted.take(MOST_WARMED));
+        let mut homes: ArrayVec<(&Page, u8), MOST_WARMED> = ArrayVec::new();
+        let mut last = None;
+        for address in addresses.take(MOST_WARMED).filter(|address| last.replace(*address) != Some(*address))
+        {
+            if let Some(home) = self.slot(address.slot).and_then(|table| table.home(address.hash)) {
+                homes.push(home);
+            }
+        }
         let mut seen = 0;
-        for (table, _) in &tables {
-            seen ^= table.len();
+        for (page, _) in &homes {
+            seen ^= page.warm_directory();
         }
-        for (table, hash) in &tables {
-            seen ^= table.warm_page(*hash);
+        for (page, tag) in &homes {
+            seen ^= page.warm_entry(*tag);
         }
-        for (table, hash) in &tables {
-            seen ^= table.warm_directory(*hash);
+        let mut objects: ArrayVec<&Value, MOST_WARMED> = ArrayVec::new();
+        for (page, tag) in &homes {
+            if let Some(object) = page.likely_object(*tag) {
+                objects.push(object);
+            }
         }
-        for (table, hash) in &tables {
-            seen ^= table.warm_entry(*hash);
+        // A small collection has its length at the beginning of its block.
+        for object in objects {
+            seen ^= usize::from(object.is_empty_collection());
         }
         std::hint::black_box(seen);
     }
@@ -197,6 +206,18 @@ impl Db {
         })?
     }
 
+    /// See [`Page::patch`].
+    pub(super) fn patch(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        place: Place,
+        offset: usize,
+        bytes: &[u8],
+    ) -> bool {
+        self.change(seen, slot, |table, watch| table.patch(watch, place, offset, bytes)) == Some(true)
+    }
+
     pub(super) fn remove(&mut self, seen: Seen<'_>, address: Address, place: Place) -> Option<Gone> {
         self.unschedule(address, place);
         self.change(seen, address.slot, |table, watch| table.remove(watch, place))?
@@ -220,10 +241,11 @@ impl Db {
         &mut self,
         seen: Seen<'_>,
         address: Address,
+        place: Place,
         key: &[u8],
         expire_at: u64,
     ) -> Option<u64> {
-        self.change(seen, address.slot, |table, watch| table.set_expire(watch, address.hash, key, expire_at))?
+        self.change(seen, address.slot, |table, watch| table.set_expire(watch, place, key, expire_at))?
     }
 
     /// Sets the record of use of an entry.

@@ -3,7 +3,7 @@
 use super::entry::{self, Meta};
 use super::value::{Kind, Str};
 use super::watch::Change;
-use super::{At, Collection, Expire, Keyspace, ValueRef, WrongType};
+use super::{Address, At, Collection, Expire, Keyspace, Place, ValueRef, WrongType};
 
 impl Keyspace {
     /// Changes the value of `key`, if the key exists. A collection that is empty afterwards is removed.
@@ -16,7 +16,7 @@ impl Keyspace {
         key: &[u8],
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<Option<R>, WrongType> {
-        self.change(at, key, true, change)
+        self.place(at, key).map(|found| self.change(at, key, found, true, change)).transpose()
     }
 
     /// Like [`Keyspace::modify`], for changes that a reader of the value cannot see. Clients that watch the key or wait
@@ -30,29 +30,28 @@ impl Keyspace {
         key: &[u8],
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<Option<R>, WrongType> {
-        self.change(at, key, false, change)
+        self.place(at, key).map(|found| self.change(at, key, found, false, change)).transpose()
     }
 
     fn change<T: Collection, R>(
         &mut self,
         at: At,
         key: &[u8],
+        (address, place): (Address, Place),
         is_told: bool,
         change: impl FnOnce(&mut T) -> R,
-    ) -> Result<Option<R>, WrongType> {
-        let Some((address, place)) = self.place(at, key) else { return Ok(None) };
-        if self.peek_as::<T>(at, key)?.is_none() {
-            return Ok(None);
-        }
+    ) -> Result<R, WrongType> {
+        let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place));
+        entry.and_then(|entry| T::of_ref(entry.value)).ok_or(WrongType)?;
         if is_told {
             self.watches.touch(at.db, key, Change::Written);
         }
-        let Some((db, seen)) = self.writable(at.db) else { return Ok(None) };
+        let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
         let changed = db.change_object(seen, address, place, key, |value| {
             let result = T::of_mut(value).map(change);
             (result, value.is_empty_collection())
         });
-        let Some((result, empty)) = changed else { return Ok(None) };
+        let (result, empty) = changed.ok_or(WrongType)?;
         if empty && let Some((db, seen)) = self.writable(at.db) {
             let gone = db.remove(seen, address, place);
             if is_told {
@@ -60,7 +59,7 @@ impl Keyspace {
             }
             self.freer.value(gone.and_then(|gone| gone.object), false);
         }
-        result.ok_or(WrongType).map(Some)
+        result.ok_or(WrongType)
     }
 
     /// Changes the value of `key`, beginning with an empty value if the key does not exist. A collection that is empty
@@ -74,7 +73,7 @@ impl Keyspace {
         key: &[u8],
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<R, WrongType> {
-        if self.read::<T>(at, key)?.is_none() {
+        let Some(found) = self.use_place(at, key) else {
             let mut value = T::default();
             let result = change(&mut value);
             let value = value.into_value();
@@ -82,8 +81,25 @@ impl Keyspace {
                 self.insert(at, key, value, Expire::Never);
             }
             return Ok(result);
+        };
+        self.change(at, key, found, true, change)
+    }
+
+    /// Overwrites the string that `key` holds from `offset` on, like [`Str::overwrite`] in [`Keyspace::update_str`]. A short
+    /// string is not copied for that.
+    ///
+    /// # Errors
+    /// If the key holds a value of another type.
+    pub fn patch_str(&mut self, at: At, key: &[u8], offset: usize, bytes: &[u8]) -> Result<(), WrongType> {
+        if offset + bytes.len() <= entry::STRING_MAX
+            && let Some((address, place)) = self.place(at, key)
+            && let Some((db, seen)) = self.writable(at.db)
+            && db.patch(seen, address.slot, place, offset, bytes)
+        {
+            self.watches.touch(at.db, key, Change::Written);
+            return Ok(());
         }
-        self.modify(at, key, change)?.ok_or(WrongType)
+        self.update_str(at, key, |text| text.overwrite(offset, bytes))
     }
 
     /// Changes the string that `key` holds, beginning with an empty one if the key does not exist. The time to live

@@ -134,6 +134,11 @@ impl Head {
         Self::new(self.kind(), self.key_len, self.value_len, meta)
     }
 
+    /// This head for a string that was changed in place, and now has `len` bytes.
+    pub(super) fn edited(self, len: usize) -> Self {
+        Self::new(EDITED, self.key_len, len as u16, self.meta)
+    }
+
     /// This head with another object.
     pub(super) fn with_object(self, index: u16) -> Self {
         Self::new(self.kind(), self.key_len, index, self.meta)

@@ -1,6 +1,6 @@
 //! Look-ups for commands. They remove an expired key first, and record the use of the key.
 
-use super::{Address, At, Collection, EntryRef, Keyspace, Place, Tracking, WrongType};
+use super::{Address, At, Collection, EntryRef, Keyspace, MOST_WARMED, Place, Tracking, WrongType};
 
 /// How many look-ups found a key, and how many did not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,11 +47,33 @@ impl Keyspace {
     /// Like [`Keyspace::find`], and records the use of the key.
     #[inline]
     pub fn use_key(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
+        let (address, place) = self.use_place(at, key)?;
+        self.db(at.db)?.slot(address.slot)?.entry(place)
+    }
+
+    /// Like [`Keyspace::use_key`], and returns the place of the key.
+    #[inline]
+    pub(super) fn use_place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let (address, place) = self.look_up(at, key)?;
         if self.tracking != Tracking::Off && !self.untouched {
             self.note_use(at, address, place);
         }
-        self.db(at.db)?.slot(address.slot)?.entry(place)
+        Some((address, place))
+    }
+
+    /// Calls `visit` with each item in order. The memory of their keys is loaded into the caches for many at a time.
+    pub fn for_each_key<'k, T>(
+        &mut self,
+        db: usize,
+        items: &[T],
+        key: impl Fn(&T) -> &'k [u8],
+        mut visit: impl FnMut(&mut Self, &T),
+    ) {
+        for some in items.chunks(MOST_WARMED) {
+            self.warm(db, some.iter().map(&key));
+            some.iter().for_each(|item| visit(self, item));
+        }
+        self.forget();
     }
 
     /// Like [`Keyspace::peek_as`], but removes the key first if it has expired.

@@ -480,10 +480,10 @@ impl Keyspace {
 
     /// Sets when `key` expires (0: never). Returns when it expired before, or `None` if there is no such key.
     pub fn set_expire(&mut self, at: At, key: &[u8], expire_at: u64) -> Option<u64> {
-        let (address, _) = self.place(at, key)?;
+        let (address, place) = self.place(at, key)?;
         self.watches.touch(at.db, key, Change::Written);
         let (db, seen) = self.writable(at.db)?;
-        db.set_expire(seen, address, key, expire_at)
+        db.set_expire(seen, address, place, key, expire_at)
     }
 
     /// Empties a database. With `lazily` it is freed on a separate thread.

@@ -267,6 +267,7 @@ impl Page {
         self.bytes.get(self.offset(index)?..)
     }
 
+    #[inline]
     fn head(&self, index: usize) -> Option<Head> {
         Head::read(self.tail(index)?)
     }
@@ -296,19 +297,29 @@ impl Page {
         self.group(0).map_or(0, |group| usize::from(group[0]))
     }
 
-    /// Loads the first entry with this tag into the processor's caches.
-    pub(super) fn warm_entry(&self, tag: u8) -> usize {
+    /// The first entry with this tag.
+    #[inline]
+    fn likely(&self, tag: u8) -> Option<usize> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
-        for group in 0..self.len().div_ceil(LANES) {
-            let Some(tags) = self.group(group).and_then(|group| group.first_chunk()) else { return 0 };
-            let tags = u64::from_le_bytes(*tags) ^ wanted;
+        (0..self.len().div_ceil(LANES)).find_map(|group| {
+            let tags = u64::from_le_bytes(*self.group(group)?.first_chunk()?) ^ wanted;
             let matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
-            if matches != 0 {
-                let index = group * LANES + (matches.trailing_zeros() / 8) as usize;
-                return self.tail(index).and_then(<[u8]>::first).map_or(0, |byte| usize::from(*byte));
-            }
-        }
-        0
+            (matches != 0).then(|| group * LANES + (matches.trailing_zeros() / 8) as usize)
+        })
+    }
+
+    /// Loads the first entry with this tag into the processor's caches, with the cache line behind its beginning.
+    pub(super) fn warm_entry(&self, tag: u8) -> usize {
+        let tail = self.likely(tag).and_then(|index| self.tail(index)).unwrap_or_default();
+        let byte = |at: usize| tail.get(at).map_or(0, |byte| usize::from(*byte));
+        byte(0) ^ byte(64) ^ self.objects.as_ref().map_or(0, |objects| objects.vacant)
+    }
+
+    /// The object of the first entry with this tag, if it has one.
+    #[inline]
+    pub(super) fn likely_object(&self, tag: u8) -> Option<&Value> {
+        self.objects.as_ref()?;
+        self.value(self.likely(tag)?)
     }
 
     #[inline]
@@ -372,7 +383,12 @@ impl Page {
     /// # Errors
     /// If the page would be too large.
     pub(super) fn reserve(&mut self, len: usize) -> Result<(), Full> {
-        let directory = (self.len() + 1).div_ceil(LANES) * GROUP;
+        self.make_room(len, self.len() + 1)
+    }
+
+    /// Makes `len` bytes of free space, beside a directory of this many entries.
+    fn make_room(&mut self, len: usize, entries: usize) -> Result<(), Full> {
+        let directory = entries.div_ceil(LANES) * GROUP;
         if self.used as usize + len + directory <= self.bytes.len() {
             return Ok(());
         }
@@ -386,6 +402,53 @@ impl Page {
             return Err(Full);
         }
         self.rebuild(size_class(needed));
+        Ok(())
+    }
+
+    /// Lets an entry of `len` bytes have `more` bytes at its end: the entries behind it move. The caller then writes a
+    /// head with the new length.
+    fn lengthen(&mut self, index: usize, len: usize, more: usize) -> Result<(), Full> {
+        self.make_room(more, self.len())?;
+        let Some(offset) = self.offset(index) else { return Ok(()) };
+        self.bytes.copy_within(offset + len..self.used as usize, offset + len + more);
+        self.used += more as u32;
+        let directory = self.group_at(self.len().div_ceil(LANES) - 1);
+        let (offset, more) = (offset as u16, more as u16);
+        for group in self.bytes.get_mut(directory..).unwrap_or_default().as_chunks_mut::<GROUP>().0 {
+            for lane in group.split_at_mut(LANES).1.as_chunks_mut::<2>().0 {
+                let other = u16::from_le_bytes(*lane);
+                *lane = other.wrapping_add(if other > offset { more } else { 0 }).to_le_bytes();
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives memory back if much of the block is unused.
+    fn trim(&mut self) {
+        let needed = self.live_bytes() + self.len().div_ceil(LANES) * GROUP;
+        if needed < self.bytes.len() * 5 / 8 {
+            self.rebuild(size_class(needed + needed / 8));
+        }
+    }
+
+    /// Replaces the head of an entry. `fill` gets the entry's bytes: as many as the longer of both forms has.
+    #[inline]
+    fn reshape(
+        &mut self,
+        index: usize,
+        (old, new): (&Head, &Head),
+        fill: impl FnOnce(&mut [u8]) -> Option<()>,
+    ) -> Result<(), Full> {
+        let (before, after) = (old.entry_len(), new.entry_len());
+        if after > before {
+            self.lengthen(index, before, after - before)?;
+        }
+        let entry = self.offset(index).and_then(|at| self.bytes.get_mut(at..at + before.max(after)));
+        entry.and_then(fill);
+        if after < before {
+            self.garbage += (before - after) as u32;
+            self.trim();
+        }
         Ok(())
     }
 
@@ -482,8 +545,8 @@ impl Page {
         self.count += 1;
     }
 
-    /// Replaces the value and expiry of an entry, and returns the object that it had. If the length changes,
-    /// [`Page::reserve`] must have made room.
+    /// Replaces the value and expiry of an entry, and returns the object that it had. [`Page::reserve`] must have made
+    /// room.
     pub(super) fn replace(
         &mut self,
         index: usize,
@@ -491,64 +554,83 @@ impl Page {
         value: NewValue<'_>,
         meta: Meta,
     ) -> Option<Value> {
-        let head = self.head(index)?;
-        if let (NewValue::Inline { bytes, edited }, None) = (&value, head.object_index())
-            && Head::string(key, bytes.len(), *edited, meta).entry_len() == head.entry_len()
-        {
-            let target = self.offset(index).and_then(|offset| self.bytes.get_mut(offset..));
-            let rest = Head::string(key, bytes.len(), *edited, meta).write(target?)?;
-            rest.get_mut(..key.len())?.copy_from_slice(key);
-            rest.get_mut(key.len()..)?.get_mut(..bytes.len())?.copy_from_slice(bytes);
-            return None;
-        }
-        let displaced = self.discard(&head);
+        let displaced = self.discard(&self.head(index)?);
         let offset = self.put(key, value, meta);
         self.set_lane(index, self.tag(index), offset);
         displaced
     }
 
-    /// Whether [`Page::replace`] can work without new room, if the new value is a string and the new entry takes `len`
-    /// bytes.
-    pub(super) fn fits_in_place(&self, index: usize, len: usize) -> bool {
-        self.head(index).is_some_and(|head| head.object_index().is_none() && head.entry_len() == len)
+    /// Replaces a string by another one where the entry is. Returns false, and changes nothing, if one of both values
+    /// belongs beside the page.
+    ///
+    /// # Errors
+    /// If the page would be too large.
+    #[inline]
+    pub(super) fn overwrite(
+        &mut self,
+        index: usize,
+        key: &[u8],
+        value: &NewValue<'_>,
+        meta: Meta,
+    ) -> Result<bool, Full> {
+        let old = self.head(index).filter(|head| head.object_index().is_none());
+        let (Some(old), NewValue::Inline { bytes, edited }) = (old, value) else { return Ok(false) };
+        let new = Head::string(key, bytes.len(), *edited, meta);
+        self.reshape(index, (&old, &new), |entry| {
+            let (key_place, rest) = new.write(entry)?.split_at_mut_checked(key.len())?;
+            if new.len() != old.len() {
+                key_place.copy_from_slice(key);
+            }
+            rest.get_mut(..bytes.len())?.copy_from_slice(bytes);
+            Some(())
+        })?;
+        Ok(true)
     }
 
-    /// Sets when an entry expires (0: never). [`Page::reserve`] must have made room for the new length.
-    pub(super) fn set_expire(&mut self, index: usize, expire_at: u64) -> Option<()> {
-        let head = self.head(index)?;
-        self.rewrite(index, head, head.expiring(expire_at))
+    /// Overwrites a string from `offset` on, like [`Str::overwrite`]. Returns false, and changes nothing, if the value is
+    /// beside the page or would no longer fit into it.
+    pub(super) fn patch(&mut self, index: usize, offset: usize, bytes: &[u8]) -> bool {
+        let Some(old) = self.head(index).filter(|head| head.object_index().is_none()) else { return false };
+        let (before, end) = (old.entry_len() - old.len() - old.key_len(), offset + bytes.len());
+        if end > STRING_MAX {
+            return false;
+        }
+        let new = old.edited(before.max(end));
+        let fill = |entry: &mut [u8]| {
+            if new.len() != old.len() {
+                entry.copy_within(old.len()..old.entry_len(), new.len());
+            }
+            let value = new.write(entry)?.get_mut(new.key_len()..)?;
+            value.get_mut(before..offset).into_iter().for_each(|gap| gap.fill(0));
+            value.get_mut(offset..end)?.copy_from_slice(bytes);
+            Some(())
+        };
+        self.reshape(index, (&old, &new), fill).is_ok()
+    }
+
+    /// Sets when an entry expires (0: never).
+    ///
+    /// # Errors
+    /// If the page would be too large.
+    pub(super) fn set_expire(&mut self, index: usize, expire_at: u64) -> Result<(), Full> {
+        self.change_head(index, |head| head.expiring(expire_at))
     }
 
     /// Sets the record of use of an entry. Returns `None` if there is no room for a first record.
     pub(super) fn set_access(&mut self, index: usize, access: u32) -> Option<()> {
-        let head = self.head(index)?;
-        let changed = head.accessed(access);
-        if changed.len() != head.len() {
-            self.reserve(changed.entry_len()).ok()?;
-        }
-        self.rewrite(index, head, changed)
+        self.change_head(index, |head| head.accessed(access)).ok()
     }
 
-    /// Replaces the head of an entry. If the length changes, there must be room for the new one.
-    fn rewrite(&mut self, index: usize, head: Head, changed: Head) -> Option<()> {
-        let offset = self.offset(index)?;
-        if changed.len() == head.len() {
-            changed.write(self.bytes.get_mut(offset..)?)?;
-            return Some(());
-        }
-        let target = self.used as usize;
-        let content = offset + head.len()..offset + head.entry_len();
-        changed.write(self.bytes.get_mut(target..target + changed.entry_len())?)?;
-        self.bytes.copy_within(content, target + changed.len());
-        self.used += changed.entry_len() as u32;
-        self.garbage += head.entry_len() as u32;
-        self.set_lane(index, self.tag(index), target);
-        Some(())
-    }
-
-    /// Bytes that the entry would take with this expiry.
-    pub(super) fn len_expiring(&self, index: usize, expire_at: u64) -> usize {
-        self.head(index).map_or(0, |head| head.expiring(expire_at).entry_len())
+    /// Gives an entry another head for the same key and value.
+    fn change_head(&mut self, index: usize, change: impl FnOnce(Head) -> Head) -> Result<(), Full> {
+        let Some(old) = self.head(index) else { return Ok(()) };
+        let new = change(old);
+        self.reshape(index, (&old, &new), |entry| {
+            if new.len() != old.len() {
+                entry.copy_within(old.len()..old.entry_len(), new.len());
+            }
+            new.write(entry).map(drop)
+        })
     }
 
     /// Marks the space of an entry as garbage, and returns the entry's object.
@@ -569,10 +651,7 @@ impl Page {
             *self = Self::new(self.version);
             return object;
         }
-        let needed = self.live_bytes() + self.len().div_ceil(LANES) * GROUP;
-        if needed < self.bytes.len() * 5 / 8 {
-            self.rebuild(size_class(needed + needed / 8));
-        }
+        self.trim();
         object
     }
 

@@ -131,19 +131,10 @@ impl Pages {
         Some(Place { page, index })
     }
 
-    /// Loads the page of a key into the processor's caches.
-    pub(super) fn warm_page(&self, hash: KeyHash) -> usize {
-        self.list.get(self.page_of(hash)).map_or(0, Page::len)
-    }
-
-    /// Loads the directory of a key's page into the processor's caches.
-    pub(super) fn warm_directory(&self, hash: KeyHash) -> usize {
-        self.list.get(self.page_of(hash)).map_or(0, Page::warm_directory)
-    }
-
-    /// Loads the likely entry of a key into the processor's caches.
-    pub(super) fn warm_entry(&self, hash: KeyHash) -> usize {
-        self.list.get(self.page_of(hash)).map_or(0, |page| page.warm_entry(hash.tag()))
+    /// The page of a key, and the key's tag there.
+    #[inline]
+    pub(super) fn home(&self, hash: KeyHash) -> Option<(&Page, u8)> {
+        Some((self.list.get(self.page_of(hash))?, hash.tag()))
     }
 
     #[inline]
@@ -195,15 +186,16 @@ impl Pages {
         if self.list.is_empty() {
             self.list.push(owner.new_page());
         }
-        let len = Page::entry_len(key, &value, meta);
-        let is_string = matches!(value, NewValue::Inline { .. });
         let (mut value, mut place) = (Some(value), found);
         let object = loop {
             let done = self.change(owner, self.page_of(hash), |page| {
-                let fits = is_string && place.is_some_and(|place| page.fits_in_place(place.index, len));
-                if !fits {
-                    page.reserve(len).ok()?;
+                let new = value.as_ref()?;
+                if let Some(place) = place
+                    && page.overwrite(place.index, key, new, meta).ok()?
+                {
+                    return Some(None);
                 }
+                page.reserve(Page::entry_len(key, new, meta)).ok()?;
                 let value = value.take()?;
                 Some(match place {
                     Some(place) => page.replace(place.index, key, value, meta),
@@ -226,6 +218,22 @@ impl Pages {
         object
     }
 
+    /// See [`Page::patch`].
+    pub(super) fn patch(
+        &mut self,
+        owner: &mut impl Owner,
+        place: Place,
+        offset: usize,
+        bytes: &[u8],
+    ) -> bool {
+        let done =
+            self.change(owner, place.page, |page| page.patch(place.index, offset, bytes)) == Some(true);
+        if done {
+            self.grow(owner);
+        }
+        done
+    }
+
     /// Removes an entry. Returns its object, and whether pages were merged. Without entries there are no pages.
     pub(super) fn remove(&mut self, owner: &mut impl Owner, place: Place) -> (Option<Value>, bool) {
         let Some(object) = self.change(owner, place.page, |page| page.remove(place.index)) else {
@@ -243,18 +251,13 @@ impl Pages {
     pub(super) fn set_expire(
         &mut self,
         owner: &mut impl Owner,
-        hash: KeyHash,
+        mut place: Place,
         key: &[u8],
         expire_at: u64,
     ) -> Option<()> {
-        let mut place = self.find(hash, key)?;
-        while self.change(owner, place.page, |page| {
-            let room = page.reserve(page.len_expiring(place.index, expire_at));
-            room.is_ok_and(|()| page.set_expire(place.index, expire_at).is_some())
-        }) == Some(false)
-        {
+        while self.change(owner, place.page, |page| page.set_expire(place.index, expire_at))?.is_err() {
             self.split_next(owner);
-            place = self.find(hash, key)?;
+            place = self.find(owner.hash(key), key)?;
         }
         Some(())
     }

@@ -113,22 +113,10 @@ impl SlotTable {
         self.pages.find(hash, key)
     }
 
-    /// Loads the page of a key into the processor's caches.
+    /// The page of a key, and the key's tag there.
     #[inline]
-    pub(super) fn warm_page(&self, hash: KeyHash) -> usize {
-        self.pages.warm_page(hash)
-    }
-
-    /// Loads the directory of a key's page into the processor's caches.
-    #[inline]
-    pub(super) fn warm_directory(&self, hash: KeyHash) -> usize {
-        self.pages.warm_directory(hash)
-    }
-
-    /// Loads the likely entry of a key into the processor's caches.
-    #[inline]
-    pub(super) fn warm_entry(&self, hash: KeyHash) -> usize {
-        self.pages.warm_entry(hash)
+    pub(super) fn home(&self, hash: KeyHash) -> Option<(&Page, u8)> {
+        self.pages.home(hash)
     }
 
     #[inline]
@@ -168,6 +156,11 @@ impl SlotTable {
         found.map(|_| Gone { object, expire_at: before })
     }
 
+    /// See [`Page::patch`].
+    pub(super) fn patch(&mut self, watch: &mut Watch<'_>, place: Place, offset: usize, bytes: &[u8]) -> bool {
+        self.pages.patch(watch, place, offset, bytes)
+    }
+
     /// Removes an entry.
     pub(super) fn remove(&mut self, watch: &mut Watch<'_>, place: Place) -> Option<Gone> {
         self.pages.entry(place)?;
@@ -186,12 +179,12 @@ impl SlotTable {
     pub(super) fn set_expire(
         &mut self,
         watch: &mut Watch<'_>,
-        hash: KeyHash,
+        place: Place,
         key: &[u8],
         expire_at: u64,
     ) -> Option<u64> {
-        let before = self.pages.expire_at(self.pages.find(hash, key)?);
-        self.pages.set_expire(watch, hash, key, expire_at)?;
+        let before = self.expire_at(place);
+        self.pages.set_expire(watch, place, key, expire_at)?;
         self.count_expiry(before, expire_at);
         Some(before)
     }

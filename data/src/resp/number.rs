@@ -1,18 +1,21 @@
 //! Numbers as Redis reads and writes them.
 
 /// Parses a 64-bit signed integer as Redis does: no spaces, no plus sign, no leading zeros, `-0` refused.
+#[inline]
 #[must_use]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
-    let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let canonical = match digits {
-        b"0" => text.len() == 1,
-        [b'1'..=b'9', rest @ ..] => rest.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    if !canonical || text.len() > 20 {
-        return None;
+    match text {
+        b"0" => Some(0),
+        [b'1'..=b'9', ..] => i64::try_from(parse_digits(text)?).ok(),
+        [b'-', b'1'..=b'9', ..] => 0_i64.checked_sub_unsigned(parse_digits(text.get(1..)?)?),
+        _ => None,
     }
-    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The number that up to 19 digits stand for. Longer texts could overflow, and are refused.
+fn parse_digits(digits: &[u8]) -> Option<u64> {
+    let add = |sum: u64, digit: &u8| digit.is_ascii_digit().then(|| sum * 10 + u64::from(digit - b'0'));
+    if (1..=19).contains(&digits.len()) { digits.iter().try_fold(0, add) } else { None }
 }
 
 /// Parses a floating-point number as Redis does: no surrounding spaces, `inf` and exponents allowed, no NaN.
@@ -20,13 +23,16 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     /// The longest text that Redis accepts as a number. A sum can have hundreds of digits.
     const LONGEST: usize = 5 * 1024 - 1;
+    if let Some(whole) = parse_digits(text) {
+        return Some(whole as f64);
+    }
     if text.is_empty() || text.len() > LONGEST {
         return None;
     }
     let text = std::str::from_utf8(text).ok()?;
     // A number too large for a double is refused. Infinity must be given by its name.
-    let named = text.bytes().any(|b| b.eq_ignore_ascii_case(&b'i'));
-    text.parse::<f64>().ok().filter(|number| !number.is_nan() && (named || number.is_finite()))
+    let named = || text.bytes().any(|b| b.eq_ignore_ascii_case(&b'i'));
+    text.parse::<f64>().ok().filter(|number| number.is_finite() || (!number.is_nan() && named()))
 }
 
 /// Writes a double in the shortest form that reads back as the same number, as Valkey and Redis 8 show scores. Whole
@@ -34,11 +40,25 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
 /// `1.5e-7`, `1e+20`).
 #[must_use]
 pub fn format_float(number: f64) -> String {
+    with_float(number, str::to_owned)
+}
+
+/// Shows the text of [`format_float`]. Numbers that need no exponent take no allocation.
+pub(super) fn with_float<R>(number: f64, show: impl FnOnce(&str) -> R) -> R {
     /// Whole numbers up to this one are written like integers.
     const WHOLE: f64 = (1_u64 << 62) as f64;
-    let is_whole =
-        number.abs() <= WHOLE && number.fract() == 0.0 && !(number == 0.0 && number.is_sign_negative());
-    if is_whole { itoa::Buffer::new().format(number as i64).to_owned() } else { format_shortest(number) }
+    let (whole, size) = (number as i64, number.abs());
+    if size <= WHOLE && (whole as f64).to_bits() == number.to_bits() {
+        return show(itoa::Buffer::new().format(whole));
+    }
+    if (1e-3..1e15).contains(&size) {
+        let mut buffer = zmij::Buffer::new();
+        let text = buffer.format_finite(number);
+        if size < 1e4 || text.bytes().rev().take(7).any(|byte| byte == b'.') {
+            return show(text);
+        }
+    }
+    show(&format_shortest(number))
 }
 
 /// Like [`format_float`], but digits that are not needed to identify a whole number become zeros, as in `DEBUG DIGEST`.
@@ -71,6 +91,22 @@ mod tests {
         assert_eq!(parse_i64(b"-9223372036854775808"), Some(i64::MIN));
         for text in ["", "-", "-0", "+1", "01", " 1", "1 ", "9223372036854775808", "1.0", "١"] {
             assert_eq!(parse_i64(text.as_bytes()), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn whole_floats_are_rounded_like_any_other() {
+        for text in ["0", "007", "9007199254740993", "9999999999999999999", "18446744073709551616"] {
+            assert_eq!(parse_f64(text.as_bytes()), text.parse().ok(), "{text}");
+        }
+    }
+
+    #[test]
+    fn fractions_have_the_same_text_on_the_short_way() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..5000 {
+            let number = f64::from(random.i32(..)) / 10_f64.powi(random.i32(1..14));
+            assert_eq!(format_float(number), format_shortest(number));
         }
     }
 

@@ -1,6 +1,6 @@
 //! Writes replies directly into the output buffer of a connection.
 
-use super::number::format_float;
+use super::number::with_float;
 
 /// The version of the protocol that a connection uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +35,7 @@ impl<'a> Reply<'a> {
         Self { limit, ..self }
     }
 
+    #[inline]
     fn is_full(&self) -> bool {
         self.out.len() > self.limit
     }
@@ -52,10 +53,22 @@ impl<'a> Reply<'a> {
         self.out.len()
     }
 
+    /// Writes the line that begins a reply. Most numbers have few digits; such a line is added in one step.
+    #[inline]
     fn header(&mut self, kind: u8, number: i64) {
         if self.is_full() {
             return;
         }
+        match u8::try_from(number) {
+            Ok(one @ ..10) => self.out.extend_from_slice(&[kind, b'0' + one, b'\r', b'\n']),
+            Ok(two @ ..100) => {
+                self.out.extend_from_slice(&[kind, b'0' + two / 10, b'0' + two % 10, b'\r', b'\n']);
+            }
+            _ => self.long_header(kind, number),
+        }
+    }
+
+    fn long_header(&mut self, kind: u8, number: i64) {
         self.out.push(kind);
         self.out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
         self.out.extend_from_slice(b"\r\n");
@@ -98,6 +111,7 @@ impl<'a> Reply<'a> {
     }
 
     /// A bulk string.
+    #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.header(b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
         if self.is_full() {
@@ -153,11 +167,10 @@ impl<'a> Reply<'a> {
 
     /// A double: `,1.5`, or a bulk string in RESP2.
     pub fn double(&mut self, number: f64) {
-        let text = format_float(number);
-        match self.protocol {
+        with_float(number, |text| match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
-            Protocol::Resp3 => self.digits(&text),
-        }
+            Protocol::Resp3 => self.digits(text),
+        });
     }
 
     /// A double of RESP3 with exactly these digits.
@@ -235,6 +248,13 @@ mod tests {
         (0..1_000_000).for_each(|_| reply.bulk(&[b'x'; 100]));
         (0..1_000_000).for_each(|number| reply.integer(number));
         assert!((1001..1200).contains(&out.len()), "{}", out.len());
+    }
+
+    #[test]
+    fn numbers_of_any_length_have_all_their_digits() {
+        for number in (-300..300).chain([i64::MIN, i64::MAX]) {
+            assert_eq!(written(Protocol::Resp2, |r| r.integer(number)), format!(":{number}\r\n"));
+        }
     }
 
     #[test]

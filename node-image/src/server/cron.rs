@@ -46,6 +46,7 @@ impl Server {
         self.keep_waiting_replicas();
         self.clients.peaks.turn(self.clock.unix_ms / 1000);
         self.trim_buffers();
+        self.clients.trim_spares();
         self.accept(); // what a lack of descriptors left waiting
         self.tend_tls();
         self.tend_oom_score();

@@ -11,8 +11,12 @@ fn tag(key: &[u8]) -> u8 {
 fn put(page: &mut Page, key: &[u8], value: &[u8], expire_at: u64) {
     let expire_at = Meta::expiring(expire_at);
     let value = NewValue::string(value);
+    let found = page.find(tag(key), key);
+    if found.is_some_and(|index| page.overwrite(index, key, &value, expire_at).unwrap()) {
+        return;
+    }
     page.reserve(Page::entry_len(key, &value, expire_at)).unwrap();
-    match page.find(tag(key), key) {
+    match found {
         Some(index) => drop(page.replace(index, key, value, expire_at)),
         None => page.insert(tag(key), key, value, expire_at),
     }
@@ -32,6 +36,7 @@ enum Step {
     Put(u8, usize, u64),
     Remove(u8),
     Expire(u8, u64),
+    Patch(u8, usize, usize),
     Split(u8),
 }
 
@@ -47,6 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (0..60_u8, len, expiry()).prop_map(|(name, len, expiry)| Step::Put(name, len, expiry)),
         4 => (0..60_u8).prop_map(Step::Remove),
         2 => (0..60_u8, expiry()).prop_map(|(name, expiry)| Step::Expire(name, expiry)),
+        3 => (0..60_u8, 0..520_usize, 0..20_usize).prop_map(|(name, offset, len)| Step::Patch(name, offset, len)),
         1 => (0..60_u8).prop_map(Step::Split),
     ]
 }
@@ -72,9 +78,19 @@ proptest! {
                 }
                 Step::Expire(name, expire_at) => {
                     if let Some(index) = page.find(tag(&key(name)), &key(name)) {
-                        page.reserve(page.len_expiring(index, expire_at)).unwrap();
-                        page.set_expire(index, expire_at);
+                        page.set_expire(index, expire_at).unwrap();
                         model.get_mut(&key(name)).unwrap().1 = expire_at;
+                    }
+                }
+                Step::Patch(name, offset, len) => {
+                    if let Some(index) = page.find(tag(&key(name)), &key(name)) {
+                        let (value, _) = model.get_mut(&key(name)).unwrap();
+                        let fits = key(name).len() <= KEY_MAX && value.len().max(offset + len) <= STRING_MAX;
+                        prop_assert_eq!(page.patch(index, offset, &vec![number as u8; len]), fits);
+                        if fits {
+                            value.resize(value.len().max(offset + len), 0);
+                            value[offset..offset + len].fill(number as u8);
+                        }
                     }
                 }
                 Step::Split(name) => {
@@ -105,6 +121,31 @@ fn a_page_has_a_largest_size() {
     assert_eq!(page.len(), count as usize);
     assert!((120..=130).contains(&count), "{count}");
     assert!((0..count).all(|n| page.find(tag(&n.to_le_bytes()), &n.to_le_bytes()).is_some()));
+}
+
+#[test]
+fn an_entry_that_cannot_grow_stays_as_it_is() {
+    let mut page = Page::new(0);
+    let keys = || (0..200_u32).map(u32::to_le_bytes);
+    keys().for_each(|key| put(&mut page, &key, b"short", 0));
+    let long = NewValue::string(&[7; 500]);
+    let grown =
+        keys().enumerate().filter(|(index, key)| page.overwrite(*index, key, &long, Meta::default()).is_ok());
+    let grown = grown.count();
+    assert!((120..=130).contains(&grown), "{grown}");
+    for (index, key) in keys().enumerate() {
+        let entry = page.entry(page.find(tag(&key), &key).unwrap()).unwrap();
+        assert_eq!(entry.value.string().unwrap(), if index < grown { &[7; 500][..] } else { b"short" });
+    }
+}
+
+#[test]
+fn a_page_shrinks_with_its_values() {
+    let mut page = Page::new(0);
+    for value in [&[7; 500][..], b"x"] {
+        (0..50_u8).for_each(|name| put(&mut page, &[name], value, 0));
+    }
+    assert!(page.bytes.len() < 1000, "{}", page.bytes.len());
 }
 
 #[test]

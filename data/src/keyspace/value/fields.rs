@@ -100,7 +100,7 @@ impl Fields {
         let hash = self.hasher.hash(field);
         let Some(place) = self.pages.find(hash, field) else { return };
         reschedule(&mut self.deadlines, field, self.pages.expire_at(place), expire_at);
-        self.pages.set_expire(&mut self.hasher, hash, field, expire_at);
+        self.pages.set_expire(&mut self.hasher, place, field, expire_at);
         self.recount(self.pages.page_of(hash));
     }
 

@@ -3,11 +3,13 @@
 use std::num::NonZeroU32;
 use std::ops::Range;
 
+use arrayvec::ArrayVec;
+
 use super::Text;
 use super::name::Name;
 use super::part::{ScoresShown, Tap, Tapped};
 use super::table::{Place, Slot, Table};
-use super::tree::{Pair, Tree};
+use super::tree::{NODE_MAX, Pair, Tree};
 
 /// Members in one piece of the row.
 const PIECE: usize = 256;
@@ -28,6 +30,7 @@ struct Members {
 }
 
 impl Members {
+    #[inline]
     fn get(&self, id: u32) -> Option<&Member> {
         self.pieces.get(id as usize / PIECE)?.get(id as usize % PIECE)
     }
@@ -36,6 +39,7 @@ impl Members {
         self.pieces.get_mut(id as usize / PIECE)?.get_mut(id as usize % PIECE)
     }
 
+    #[inline]
     fn name(&self, id: u32) -> &[u8] {
         self.get(id).map_or(&[], |member| member.name.bytes())
     }
@@ -228,6 +232,50 @@ impl Scored {
     /// How many members fulfil `before`, which must be true for the first members in order, and false for all others.
     pub(super) fn rank(&self, before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.tree.rank(|pair| before(pair.score(), self.members.name(pair.id)))
+    }
+
+    /// How many members have a score that fulfils `before`. No name is read.
+    pub(super) fn rank_of_score(&self, before: impl Fn(f64) -> bool) -> usize {
+        self.tree.rank(|pair| before(pair.score()))
+    }
+
+    /// How many members come before this one, and its score.
+    pub(super) fn locate(&self, name: &[u8]) -> Option<(usize, f64)> {
+        let (_, id) = self.find(self.index.hash(name), name)?;
+        let score = self.members.get(id)?.score;
+        Some((self.tree.rank(is_before(&self.members, score, name)), score))
+    }
+
+    /// See [`super::ZSet::search`].
+    pub(super) fn search<'a, T>(
+        &'a self,
+        scores: Range<f64>,
+        test: impl Fn(f64) -> Option<T>,
+        mut show: impl FnMut(T, Text<'a>) -> bool,
+    ) {
+        let mut visit = |pair: Pair| {
+            test(pair.score()).is_none_or(|found| show(found, Text::Bytes(self.members.name(pair.id))))
+        };
+        self.tree.walk(|pair| pair.score() < scores.start, |pair| pair.score() < scores.end && visit(pair));
+    }
+
+    /// Shows the members of a range of positions, with their scores.
+    pub(super) fn each(&self, range: Range<usize>, reverse: bool, mut show: impl FnMut(f64, &[u8])) {
+        let mut slices = self.tree.slices(range);
+        let mut names: ArrayVec<&[u8], NODE_MAX> = ArrayVec::new();
+        while let Some(pairs) = if reverse { slices.next_back() } else { slices.next() } {
+            // Members and names are scattered in memory. In these short loops the processor loads many at the same time.
+            let member = |pair: &Pair| self.members.get(pair.id).map_or(0, |member| member.score.to_bits());
+            std::hint::black_box(pairs.iter().fold(0, |seen, pair| seen ^ member(pair)));
+            names.clear();
+            names.extend(pairs.iter().map(|pair| self.members.name(pair.id)));
+            std::hint::black_box(
+                names.iter().fold(0, |seen, name| seen ^ name.first().map_or(0, |byte| *byte)),
+            );
+            let members = pairs.iter().zip(&names);
+            let visit = |(pair, name): (&Pair, &&[u8])| show(pair.score(), name);
+            if reverse { members.rev().for_each(visit) } else { members.for_each(visit) }
+        }
     }
 
     /// The members of a range of positions, with their scores, lowest first.

@@ -112,6 +112,11 @@ impl Str {
     pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         self.bytes.edit(|own| {
+            if own.len() <= offset {
+                own.reserve(end - own.len());
+                own.resize(offset, 0);
+                return own.extend_from_slice(bytes);
+            }
             if own.len() < end {
                 own.resize(end, 0);
             }

@@ -291,7 +291,22 @@ proptest! {
         let middle = expected.len() / 3..expected.len() * 2 / 3;
         prop_assert_eq!(pairs(middle.clone()).collect::<Vec<_>>(), expected[middle.clone()].to_vec());
         let reversed: Vec<_> = expected[middle.clone()].iter().rev().cloned().collect();
-        prop_assert_eq!(pairs(middle).rev().collect::<Vec<_>>(), reversed);
+        prop_assert_eq!(&pairs(middle.clone()).rev().collect::<Vec<_>>(), &reversed);
+        for (reverse, wanted) in [(false, &expected[middle.clone()]), (true, &reversed[..])] {
+            let mut shown = Vec::new();
+            set.each(middle.clone(), reverse, |score, member| shown.push((score, member.to_vec())));
+            prop_assert_eq!(&shown[..], wanted);
+        }
+        if let (Some((from, _)), Some((to, _))) = (expected.get(middle.start), expected.get(middle.end)) {
+            let mut found = Vec::new();
+            set.search(*from..*to, |score| (score != 0.0).then_some(score), |score, member| {
+                found.push((score, member.to_vec()));
+                found.len() < 100
+            });
+            let wanted = expected.iter().filter(|(score, _)| (*from..*to).contains(score) && *score != 0.0);
+            prop_assert_eq!(found, wanted.take(100).cloned().collect::<Vec<_>>());
+            prop_assert_eq!(set.rank_of_score(|score| score < *to), expected.partition_point(|(score, _)| score < to));
+        }
         for (rank, (score, member)) in expected.iter().enumerate() {
             prop_assert_eq!(set.rank(member), Some(rank));
             prop_assert_eq!(set.nth(rank).map(|(score, member)| (score, member.to_vec())), Some((*score, member.clone())));

@@ -5,8 +5,10 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 /// The most pairs of a leaf, and the most children of an inner node.
-const NODE_MAX: usize = 64;
+pub(super) const NODE_MAX: usize = 64;
 
 /// A node smaller than this is merged with a neighbour if both together are small enough.
 const NODE_MIN: usize = NODE_MAX / 4;
@@ -62,6 +64,19 @@ fn split<T>(row: &mut Vec<T>, at: usize) -> Vec<T> {
 fn add<T>(row: &mut Vec<T>, at: usize, new: T) {
     row.insert(at.min(row.len()), new);
 }
+
+/// How many pairs of a leaf `before` is true for. A binary search would wait for one cache line after the other, so all
+/// lines are loaded at once before it.
+fn position(pairs: &[Pair], before: &impl Fn(Pair) -> bool) -> usize {
+    const IN_A_LINE: usize = 64 / size_of::<Pair>();
+    std::hint::black_box(
+        pairs.chunks(IN_A_LINE).filter_map(<[Pair]>::first).fold(0, |seen, pair| seen ^ pair.id),
+    );
+    pairs.partition_point(|pair| before(*pair))
+}
+
+/// Slices of leaves, in order.
+type Cuts<'a> = SmallVec<[&'a [Pair]; 4]>;
 
 impl Inner {
     fn memory(&self) -> usize {
@@ -173,7 +188,7 @@ impl Node {
         let old = self.own_memory();
         let right = match self {
             Self::Leaf(pairs) => {
-                let at = pairs.partition_point(|pair| before(*pair));
+                let at = position(pairs, before);
                 if pairs.len() == pairs.capacity() {
                     // A leaf never has more pairs than this before it is split.
                     pairs.reserve_exact((pairs.len() / 4 + 4).min(NODE_MAX + 1 - pairs.len()));
@@ -210,7 +225,7 @@ impl Node {
     fn remove(&mut self, before: &impl Fn(Pair) -> bool, bytes: &mut usize) -> Option<Pair> {
         match self {
             Self::Leaf(pairs) => {
-                let at = pairs.partition_point(|pair| before(*pair));
+                let at = position(pairs, before);
                 (at < pairs.len()).then(|| pairs.remove(at))
             }
             Self::Inner(inner) => {
@@ -227,7 +242,7 @@ impl Node {
     fn set_id(&mut self, before: &impl Fn(Pair) -> bool, id: u32) {
         match self {
             Self::Leaf(pairs) => {
-                let at = pairs.partition_point(|pair| before(*pair));
+                let at = position(pairs, before);
                 pairs.get_mut(at).into_iter().for_each(|pair| pair.id = id);
             }
             Self::Inner(inner) => {
@@ -241,7 +256,7 @@ impl Node {
     /// How many pairs `before` is true for.
     fn rank(&self, before: &impl Fn(Pair) -> bool) -> usize {
         match self {
-            Self::Leaf(pairs) => pairs.partition_point(|pair| before(*pair)),
+            Self::Leaf(pairs) => position(pairs, before),
             Self::Inner(inner) => {
                 let at = inner.child(before);
                 let whole: usize = inner.counts.iter().take(at).map(|count| *count as usize).sum();
@@ -250,8 +265,19 @@ impl Node {
         }
     }
 
+    /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false. Returns whether it
+    /// never did.
+    fn walk(&self, before: &impl Fn(Pair) -> bool, show: &mut impl FnMut(Pair) -> bool) -> bool {
+        match self {
+            Self::Leaf(pairs) => pairs.iter().skip(position(pairs, before)).all(|pair| show(*pair)),
+            Self::Inner(inner) => {
+                inner.nodes.iter().skip(inner.child(before)).all(|node| node.walk(before, show))
+            }
+        }
+    }
+
     /// Adds the slices of leaves that make up a range of positions to `cuts`.
-    fn cut<'a>(&'a self, range: Range<usize>, cuts: &mut Vec<&'a [Pair]>) {
+    fn cut<'a>(&'a self, range: Range<usize>, cuts: &mut Cuts<'a>) {
         match self {
             Self::Leaf(pairs) => cuts.extend(pairs.get(range.start..range.end.min(pairs.len()))),
             Self::Inner(inner) => {
@@ -318,13 +344,23 @@ impl Tree {
         self.root.rank(&before)
     }
 
-    /// The pairs of a range of positions.
-    pub(super) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = Pair> {
-        let mut cuts = Vec::new();
+    /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false.
+    pub(super) fn walk(&self, before: impl Fn(Pair) -> bool, mut show: impl FnMut(Pair) -> bool) {
+        self.root.walk(&before, &mut show);
+    }
+
+    /// The pairs of a range of positions, in slices of at most [`NODE_MAX`].
+    pub(super) fn slices(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &[Pair]> {
+        let mut cuts = Cuts::new();
         if !range.is_empty() {
             self.root.cut(range, &mut cuts);
         }
-        cuts.into_iter().flatten().copied()
+        cuts.into_iter()
+    }
+
+    /// The pairs of a range of positions.
+    pub(super) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = Pair> {
+        self.slices(range).flatten().copied()
     }
 
     /// Bytes of all nodes.

@@ -109,12 +109,56 @@ impl ZSet {
     /// How many members come before `member`, lowest score first.
     #[must_use]
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
+        self.locate(member).map(|(rank, _)| rank)
+    }
+
+    /// How many members come before `member`, lowest score first, and its score.
+    #[must_use]
+    pub fn locate(&self, member: &[u8]) -> Option<(usize, f64)> {
         match &self.0 {
-            Form::Packed(packed) => packed.position(&Encoded::text(member)),
-            Form::Scored(scored) => {
-                let score = scored.score(member)?;
-                Some(scored.rank(|other, name| Self::order((other, name), (score, member)).is_lt()))
+            Form::Packed(packed) => packed.position(&Encoded::text(member)).zip(self.score(member)),
+            Form::Scored(scored) => scored.locate(member),
+        }
+    }
+
+    /// How many members have a score that fulfils `before`, which must be true for the lowest scores, and false for all
+    /// others.
+    pub fn rank_of_score(&self, before: impl Fn(f64) -> bool) -> usize {
+        match &self.0 {
+            Form::Packed(packed) => packed.pairs().take_while(|(_, score)| before(score.score())).count(),
+            Form::Scored(scored) => scored.rank_of_score(before),
+        }
+    }
+
+    /// Goes through a range of scores, lowest first. Shows each member for whose score `test` has a result, until `show`
+    /// returns false. The names of other members are not read.
+    pub fn search<'a, T>(
+        &'a self,
+        scores: Range<f64>,
+        test: impl Fn(f64) -> Option<T>,
+        mut show: impl FnMut(T, Text<'a>) -> bool,
+    ) {
+        match &self.0 {
+            Form::Packed(packed) => {
+                let mut within = packed.pairs().filter(|(_, score)| scores.contains(&score.score()));
+                within.all(|(name, score)| test(score.score()).is_none_or(|found| show(found, name.text())));
             }
+            Form::Scored(scored) => scored.search(scores, test, show),
+        }
+    }
+
+    /// Shows the members of a range of positions, with their scores; with `reverse` the highest first. This is faster than
+    /// [`ZSet::range`].
+    pub fn each(&self, range: Range<usize>, reverse: bool, mut show: impl FnMut(f64, &[u8])) {
+        match &self.0 {
+            Form::Packed(_) if reverse => {
+                self.range(range).rev().for_each(|(score, name)| show(score, &name))
+            }
+            Form::Packed(packed) => {
+                let pairs = packed.pairs().skip(range.start).take(range.len());
+                pairs.for_each(|(name, score)| show(score.score(), &name.text()));
+            }
+            Form::Scored(scored) => scored.each(range, reverse, show),
         }
     }
 

@@ -155,6 +155,8 @@ pub struct Client {
     pub(in crate::server) turn: u64,
     /// The last data that the client sent was short.
     pub(super) is_brief: bool,
+    /// How many bytes the output had when it was last written completely.
+    pub(super) last_output: u32,
     /// The client is in the list of clients to write to.
     pub queued: bool,
     /// When the client connected.
@@ -235,6 +237,7 @@ impl Client {
             woken: false,
             turn: 0,
             is_brief: true,
+            last_output: 0,
             queued: false,
             since: now,
             active: now,
@@ -425,6 +428,7 @@ impl Client {
         self.output_bytes += count as u64;
         self.sent(count);
         if self.pending() == 0 {
+            self.last_output = u32::try_from(self.output.len()).unwrap_or(u32::MAX);
             self.output.clear();
             self.written = 0;
         } else if self.written > SPARE && self.written > self.output.len() / 2 {

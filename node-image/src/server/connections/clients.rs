@@ -6,6 +6,7 @@ use slab::Slab;
 
 use super::client::{Client, ClientKey, IDLE_BUFFER, Kind};
 use super::memory::{Peaks, Totals};
+use super::spares::Spares;
 use crate::replication::{Feed, FeedState};
 
 /// All connected clients, and the lists of those to read from and to write to.
@@ -22,8 +23,7 @@ pub struct Clients {
     /// The largest buffers of the last seconds.
     pub peaks: Peaks,
     totals: Totals,
-    /// Spare output buffers, which clients use in turn.
-    spares: Vec<Vec<u8>>,
+    spares: Spares,
     next_id: u64,
     /// Where the next sweep begins.
     swept: usize,
@@ -81,21 +81,21 @@ impl Clients {
         if let Some(client) = self.slab.get_mut(key.0)
             && client.output.capacity() == 0
         {
-            client.output = self.spares.pop().unwrap_or_default();
+            client.output = self.spares.take(client.last_output as usize);
         }
     }
 
     /// Takes the empty output buffer of a client, so that an idle client needs little memory.
     pub(super) fn reclaim_output(&mut self, key: ClientKey) {
-        const MOST: usize = 64;
-        const LARGEST: usize = 64 * 1024;
         let Some(client) = self.slab.get_mut(key.0) else { return };
         if client.output.is_empty() && client.output.capacity() > IDLE_BUFFER {
-            let buffer = std::mem::take(&mut client.output);
-            if buffer.capacity() <= LARGEST && self.spares.len() < MOST {
-                self.spares.push(buffer);
-            }
+            self.spares.put(std::mem::take(&mut client.output));
         }
+    }
+
+    /// Frees the large output buffers that no client has needed since the last call.
+    pub(in crate::server) fn trim_spares(&mut self) {
+        self.spares.trim();
     }
 
     /// The memory of all clients, as last counted.

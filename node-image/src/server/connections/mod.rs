@@ -13,6 +13,7 @@ mod passage;
 mod plain;
 pub(super) mod secure;
 mod socket;
+mod spares;
 
 use std::time::Duration;
 

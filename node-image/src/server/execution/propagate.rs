@@ -1,5 +1,7 @@
 //! From what a command did to the log of writes.
 
+use smallvec::SmallVec;
+
 use crate::command::events::Events;
 use crate::command::{Args, CommandSpec, Ctx, DataHandler, Handler, Settings, table};
 use crate::keyspace::{ExpiryMode, Lapse};
@@ -19,7 +21,10 @@ impl Server {
                 Some(commands) if commands.len() > 1 => {
                     self.atomically(|server| server.replicate_all(db, &commands));
                 }
-                Some(commands) => self.replicate_all(db, &commands),
+                Some(commands) => {
+                    self.replicate_all(db, &commands);
+                    self.execution.effects.recycle(commands);
+                }
                 None => self.replicate(db, args),
             }
         }
@@ -28,7 +33,7 @@ impl Server {
 
     fn replicate_all(&mut self, db: usize, commands: &[Vec<Vec<u8>>]) {
         for command in commands {
-            let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+            let args: SmallVec<[&[u8]; 8]> = command.iter().map(Vec::as_slice).collect();
             self.replicate(db, &args);
         }
     }
