@@ -90,7 +90,8 @@ fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> Command
             fields.iter().for_each(|field| hash.set_expiry(field, time));
         })?;
         ctx.effects.changed(fields.len());
-        let (digits, count) = (time.to_string(), fields.len().to_string());
+        let mut buffers = (itoa::Buffer::new(), itoa::Buffer::new());
+        let (digits, count) = (buffers.0.format(time), buffers.1.format(fields.len()));
         let head: &[&[u8]] =
             if time == 0 { &[b"HPERSIST", key] } else { &[b"HPEXPIREAT", key, digits.as_bytes()] };
         ctx.effects.replicate(&[head, &[b"FIELDS", count.as_bytes()], fields].concat());
@@ -117,7 +118,7 @@ fn retime_if(
             false => hash.and_then(|hash| hash.get_expiring(field)).map(|(_, time)| time),
         };
         let outcome = present.map_or(MISSING, &judge);
-        if outcome == CHANGED && seen.insert(field) {
+        if outcome == CHANGED && (fields.len() == 1 || seen.insert(field)) {
             chosen.push(*field);
         }
         ctx.reply.integer(if outcome == CHANGED && removes { REMOVED } else { outcome });

@@ -6,7 +6,7 @@ use super::scan::{Own, ScanOptions};
 use super::spec::data_commands;
 use super::{Args, CommandError, CommandResult, Ctx, KeySpec};
 use crate::keyspace::value::{Collection, Kind, Set, Text};
-use crate::keyspace::{Expire, WrongType};
+use crate::keyspace::{At, Expire, Keyspace, WrongType};
 
 data_commands! { Set;
     "sadd" -3 [WRITE DENYOOM FAST] KeySpec::FIRST, "1.0.0", sadd, "Adds one or more members to a set. Creates the key if it doesn't exist.";
@@ -164,8 +164,16 @@ fn smove(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// The sets at `keys`, in order, with `None` for each missing key.
 fn sets<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Option<&'c Set>>, CommandError> {
     let at = ctx.at();
-    keys.iter().for_each(|key| _ = ctx.keyspace.use_key(at, key));
-    let keyspace = &*ctx.keyspace;
+    sets_in(ctx.keyspace, at, keys)
+}
+
+fn sets_in<'k>(
+    keyspace: &'k mut Keyspace,
+    at: At,
+    keys: &[&[u8]],
+) -> Result<Vec<Option<&'k Set>>, CommandError> {
+    keys.iter().for_each(|key| _ = keyspace.use_key(at, key));
+    let keyspace = &*keyspace;
     keys.iter().map(|key| Ok(keyspace.peek_as::<Set>(at, key)?)).collect()
 }
 
@@ -232,7 +240,11 @@ fn collect(members: Vec<Box<[u8]>>) -> Set {
 }
 
 fn sinter(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    combined(ctx, args, intersection)
+    let at = ctx.at();
+    let members = common(&sets_in(ctx.keyspace, at, args.from(1))?, usize::MAX);
+    ctx.reply.set(members.len());
+    members.iter().for_each(|member| ctx.reply.bulk(member));
+    Ok(())
 }
 
 fn sunion(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

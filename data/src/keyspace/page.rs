@@ -243,8 +243,8 @@ impl Page {
 
     #[inline]
     fn offset(&self, index: usize) -> Option<usize> {
-        let lane = LANES + 2 * (index % LANES);
-        let &[low, high] = self.group(index / LANES)?.get(lane..)?.first_chunk()?;
+        let from_end = GROUP * (index / LANES + 1) - LANES - 2 * (index % LANES);
+        let &[low, high] = self.bytes.get(self.bytes.len().wrapping_sub(from_end)..)?.first_chunk()?;
         Some(usize::from(u16::from_le_bytes([low, high])))
     }
 
@@ -272,12 +272,19 @@ impl Page {
         Head::read(self.tail(index)?)
     }
 
+    /// The tags of each group of the directory, as one number.
+    #[inline]
+    fn tags(&self) -> impl Iterator<Item = u64> {
+        let groups = self.bytes.rchunks_exact(GROUP).take(self.len().div_ceil(LANES));
+        groups.map(|group| group.first_chunk().map_or(0, |tags| u64::from_le_bytes(*tags)))
+    }
+
     /// The index of `key` among the entries. `tag` is never 0.
     #[inline]
     pub(super) fn find(&self, tag: u8, key: &[u8]) -> Option<usize> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
-        for group in 0..self.len().div_ceil(LANES) {
-            let tags = u64::from_le_bytes(*self.group(group)?.first_chunk()?) ^ wanted;
+        for (group, tags) in self.tags().enumerate() {
+            let tags = tags ^ wanted;
             // Each matching tag makes a zero byte. A borrow can mark other bytes, too; comparing the key rules these
             // out.
             let mut matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
@@ -301,8 +308,8 @@ impl Page {
     #[inline]
     fn likely(&self, tag: u8) -> Option<usize> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
-        (0..self.len().div_ceil(LANES)).find_map(|group| {
-            let tags = u64::from_le_bytes(*self.group(group)?.first_chunk()?) ^ wanted;
+        self.tags().enumerate().find_map(|(group, tags)| {
+            let tags = tags ^ wanted;
             let matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
             (matches != 0).then(|| group * LANES + (matches.trailing_zeros() / 8) as usize)
         })

@@ -1,5 +1,6 @@
 //! The form of a large sorted set: a row of numbered members, an index of their names, and a tree of their scores.
 
+use std::hint::black_box;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
@@ -9,10 +10,14 @@ use super::Text;
 use super::name::Name;
 use super::part::{ScoresShown, Tap, Tapped};
 use super::table::{Place, Slot, Table};
-use super::tree::{NODE_MAX, Pair, Tree};
+use super::tree::{self, NODE_MAX, Pair, Tree};
 
 /// Members in one piece of the row.
 const PIECE: usize = 256;
+/// The most members that are loaded into the processor's caches at the same time.
+const WARMED: usize = 32;
+/// A sorted set with fewer members stays in the caches by itself while it is used.
+const COLD_FROM: usize = 20_000;
 
 #[derive(Clone, Debug)]
 struct Member {
@@ -117,6 +122,29 @@ pub(super) struct Scored {
     index: Table<Handle>,
     tree: Tree,
     shown: Tapped<ScoresShown>,
+    /// Members that were removed since one was added, or since the next removals were prepared.
+    removed: u8,
+}
+
+/// Loads into the processor's caches what is needed to find these members; with `in_order` also their leaves of the tree.
+/// Each pass needs the memory of the pass before it. Within a pass the loads are independent, so they run at the same time.
+pub(super) fn warm<'a>(members: impl Iterator<Item = (&'a Scored, &'a [u8])>, in_order: bool) {
+    let cold = members.filter(|(set, _)| set.len() >= COLD_FROM).take(WARMED);
+    let hashes: ArrayVec<_, WARMED> = cold.map(|(set, name)| (set, set.index.hash(name))).collect();
+    let slots: ArrayVec<_, WARMED> = hashes.iter().filter_map(|(set, hash)| set.index.home(*hash)).collect();
+    black_box(slots.iter().fold(0, |seen, handle| seen ^ handle.hash));
+    let members = hashes.iter().filter_map(|(set, hash)| {
+        let place = set.index.find(*hash, |handle| handle.hash == *hash)?;
+        Some((set, set.members.get(set.index.get(place)?.id()?)?))
+    });
+    let members: ArrayVec<_, WARMED> = members.collect();
+    black_box(members.iter().fold(0, |seen, (_, member)| seen ^ member.score.to_bits()));
+    black_box(members.iter().fold(0, |seen, (_, member)| seen ^ member.name.bytes().first().unwrap_or(&0)));
+    if in_order {
+        let leaves: ArrayVec<_, WARMED> =
+            members.iter().map(|(set, member)| set.tree.leaf(member.score)).collect();
+        leaves.into_iter().for_each(tree::warm);
+    }
 }
 
 /// Whether a pair comes before this score and name.
@@ -153,6 +181,7 @@ impl Scored {
         let hash = self.index.hash(name);
         let Some((_, id)) = self.find(hash, name) else {
             let id = self.members.len as u32;
+            self.removed = 0;
             self.members.push(Member { name: Name::new(name), score });
             self.index.insert_new(hash, Handle::new(hash, id));
             self.tree.insert(is_before(&self.members, score, name), Pair::new(score, id));
@@ -179,7 +208,30 @@ impl Scored {
             self.renumber(last, id)?;
         }
         self.members.swap_remove(id);
+        self.removed += 1;
+        if usize::from(self.removed) == WARMED {
+            self.removed = 0;
+            self.prepare_removals(score);
+        }
         Some(score)
+    }
+
+    /// Loads what the next removals will need, after many in a row: the members that get the vacant numbers, and the
+    /// lowest members if the last removal took the lowest score.
+    fn prepare_removals(&self, last_score: f64) {
+        let member = |id| (self, self.members.name(id));
+        warm((0..self.members.len as u32).rev().take(WARMED).map(member), true);
+        let lowest: ArrayVec<Pair, WARMED> = self.tree.range(0..WARMED).collect();
+        if lowest.first().is_some_and(|pair| last_score <= pair.score()) {
+            self.warm_members(&lowest);
+            warm(lowest.iter().map(|pair| member(pair.id)), false);
+        }
+    }
+
+    /// Loads the members of these pairs into the processor's caches, all at the same time.
+    fn warm_members(&self, pairs: &[Pair]) {
+        let score = |pair: &Pair| self.members.get(pair.id).map_or(0, |member| member.score.to_bits());
+        black_box(pairs.iter().fold(0, |seen, pair| seen ^ score(pair)));
     }
 
     /// Replaces the number of a member in the index and in the tree.
@@ -224,7 +276,7 @@ impl Scored {
         // The names are scattered in memory. This reads one byte of each, so that the processor loads all of them at
         // the same time.
         let first = |pair: &Pair| members.name(pair.id).first().map_or(0, |byte| *byte);
-        std::hint::black_box(pairs.iter().fold(0, |seen, pair| seen ^ first(pair)));
+        black_box(pairs.iter().fold(0, |seen, pair| seen ^ first(pair)));
         shown.show(pairs.iter().map(|pair| (pair.score(), members.name(pair.id))));
         from < members.len
     }
@@ -264,14 +316,11 @@ impl Scored {
         let mut slices = self.tree.slices(range);
         let mut names: ArrayVec<&[u8], NODE_MAX> = ArrayVec::new();
         while let Some(pairs) = if reverse { slices.next_back() } else { slices.next() } {
-            // Members and names are scattered in memory. In these short loops the processor loads many at the same time.
-            let member = |pair: &Pair| self.members.get(pair.id).map_or(0, |member| member.score.to_bits());
-            std::hint::black_box(pairs.iter().fold(0, |seen, pair| seen ^ member(pair)));
+            self.warm_members(pairs);
             names.clear();
             names.extend(pairs.iter().map(|pair| self.members.name(pair.id)));
-            std::hint::black_box(
-                names.iter().fold(0, |seen, name| seen ^ name.first().map_or(0, |byte| *byte)),
-            );
+            // Long names have blocks of their own. In this short loop the processor loads many at the same time.
+            black_box(names.iter().fold(0, |seen, name| seen ^ name.first().map_or(0, |byte| *byte)));
             let members = pairs.iter().zip(&names);
             let visit = |(pair, name): (&Pair, &&[u8])| show(pair.score(), name);
             if reverse { members.rev().for_each(visit) } else { members.for_each(visit) }

@@ -182,6 +182,12 @@ impl<S: Slot> Table<S> {
         Some(Place { segment, slot })
     }
 
+    /// The slot at which the search for this hash begins.
+    pub(super) fn home(&self, hash: u32) -> Option<&S> {
+        let slots = &self.segments.get(Self::segment_of(hash, self.segments.len()))?.slots;
+        slots.get(home(hash, slots.len()))
+    }
+
     /// The element at a place.
     pub(super) fn get(&self, place: Place) -> Option<&S> {
         self.segments.get(place.segment)?.slots.get(place.slot)

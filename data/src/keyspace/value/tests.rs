@@ -373,3 +373,18 @@ proptest! {
         prop_assert_eq!(seen.len(), len as usize);
     }
 }
+
+/// From some size on, removals in a row load other members in advance.
+#[test]
+fn a_large_sorted_set_keeps_its_order_while_it_is_drained() {
+    const LEN: u32 = 20_200;
+    let name = |score: u32| format!("member:{score:012}").into_bytes();
+    let mut set = ZSet::default();
+    (0..LEN).map(|number| number * 7919 % LEN).for_each(|score| _ = set.set(&name(score), score.into()));
+    for score in 0..300 {
+        ZSet::warm([(&set, &name(score)[..]), (&set, &b"missing"[..])].into_iter(), true);
+        assert_eq!(set.remove(&name(score)), Some(score.into()));
+        assert_eq!(set.locate(&name(LEN - 1)), Some((set.len() - 1, f64::from(LEN - 1))));
+    }
+    assert_eq!(set.memory(), set.recounted());
+}

@@ -65,13 +65,16 @@ fn add<T>(row: &mut Vec<T>, at: usize, new: T) {
     row.insert(at.min(row.len()), new);
 }
 
-/// How many pairs of a leaf `before` is true for. A binary search would wait for one cache line after the other, so all
-/// lines are loaded at once before it.
-fn position(pairs: &[Pair], before: &impl Fn(Pair) -> bool) -> usize {
+/// Loads all cache lines of a leaf at the same time.
+pub(super) fn warm(pairs: &[Pair]) {
     const IN_A_LINE: usize = 64 / size_of::<Pair>();
-    std::hint::black_box(
-        pairs.chunks(IN_A_LINE).filter_map(<[Pair]>::first).fold(0, |seen, pair| seen ^ pair.id),
-    );
+    let firsts = pairs.chunks(IN_A_LINE).filter_map(<[Pair]>::first);
+    std::hint::black_box(firsts.fold(0, |seen, pair| seen ^ pair.id));
+}
+
+/// How many pairs of a leaf `before` is true for. A binary search alone would wait for one cache line after the other.
+fn position(pairs: &[Pair], before: &impl Fn(Pair) -> bool) -> usize {
+    warm(pairs);
     pairs.partition_point(|pair| before(*pair))
 }
 
@@ -342,6 +345,15 @@ impl Tree {
     /// How many pairs `before` is true for.
     pub(super) fn rank(&self, before: impl Fn(Pair) -> bool) -> usize {
         self.root.rank(&before)
+    }
+
+    /// The first leaf that can have this score. The leaf itself is not read.
+    pub(super) fn leaf(&self, score: f64) -> &[Pair] {
+        let mut node = Some(&self.root);
+        while let Some(Node::Inner(inner)) = node {
+            node = inner.nodes.get(inner.child(&|pair| pair.score() < score));
+        }
+        if let Some(Node::Leaf(pairs)) = node { pairs } else { &[] }
     }
 
     /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false.

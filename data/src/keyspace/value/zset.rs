@@ -9,7 +9,7 @@ use super::element::Encoded;
 use super::limits::Limits;
 use super::packed::Packed;
 use super::part::Tap;
-use super::scored::Scored;
+use super::scored::{self, Scored};
 use super::{Text, WALK_FROM};
 
 /// Members with scores, ordered by score, then by member.
@@ -45,10 +45,24 @@ impl ZSet {
         self.len() == 0
     }
 
+    /// Whether it has outgrown one block.
+    pub(in crate::keyspace) fn is_large(&self) -> bool {
+        matches!(self.0, Form::Scored(_))
+    }
+
     /// The order of members with their scores.
     #[must_use]
     pub fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
         a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
+    }
+
+    /// Loads these members into the processor's caches, all at the same time; with `in_order` also their neighbours.
+    pub(in crate::keyspace) fn warm<'a>(members: impl Iterator<Item = (&'a Self, &'a [u8])>, in_order: bool) {
+        let large = members.filter_map(|(set, name)| match &set.0 {
+            Form::Packed(_) => None,
+            Form::Scored(scored) => Some((&**scored, name)),
+        });
+        scored::warm(large, in_order);
     }
 
     /// The score of a member.
@@ -225,7 +239,7 @@ impl ZSet {
 
     /// Whether the sorted set is large enough to be shown in parts.
     pub(super) fn can_tap(&self) -> bool {
-        matches!(self.0, Form::Scored(_))
+        self.is_large()
     }
 
     /// Begins to show the sorted set in parts.
