@@ -69,19 +69,26 @@ fn copy_changed(from: &Path, to: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn compile(lua: &Path, guard: &Path) -> Result<(), Box<dyn Error>> {
+/// Compiles all files and `bridge.c` as one, so that calls between them can be inlined.
+fn compile(lua: &Path, own: &Path) -> Result<(), Box<dyn Error>> {
     let mut files = Vec::new();
     for file in fs::read_dir(lua)? {
         files.push(file?.path());
     }
     files.retain(|path| path.extension().is_some_and(|extension| extension == "c"));
+    // The first file decides how the headers are read, and must be one of Lua's core.
     files.sort();
+    files.push(own.join("bridge.c"));
+    let includes: String = files.iter().map(|file| format!("#include \"{}\"\n", file.display())).collect();
+    let all = lua.with_file_name("all.c");
+    fs::write(&all, format!("#define luaall_c\n{includes}"))?;
     let mut build = cc::Build::new();
     if cfg!(debug_assertions) {
         build.define("LUA_USE_APICHECK", None);
     }
     // Whatever refers to it comes later on the linker's line, so that all of it must be taken.
-    build.cargo_metadata(false).warnings(false).files(files).include(lua).include(guard);
+    build.cargo_metadata(false).warnings(false).file(all).include(lua).include(own);
+    build.flag_if_supported("-fno-semantic-interposition");
     build.define("LUA_USE_POSIX", None).define("_GNU_SOURCE", None).flag("-fwrapv").try_compile("kvlua")?;
     println!("cargo:rustc-link-search=native={}", env::var("OUT_DIR")?);
     println!("cargo:rustc-link-lib=static:+whole-archive=kvlua");

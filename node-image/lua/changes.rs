@@ -1,4 +1,5 @@
-//! Where the machine of the node's scripts differs from Lua 5.1.5: its faults, and what it lacks to stop any script in time.
+//! Where the machine of the node's scripts differs from Lua 5.1.5: its faults, what it lacks to stop any script in time, and
+//! what makes it faster.
 //!
 //! `build.rs` changes a copy of the sources that the crate `lua-src` has. A changed file can use what is in `guard.h`.
 
@@ -120,7 +121,7 @@ TString *luaS_newlstr (lua_State *L, const char *str, size_t l) {
     change(
         "lbaselib.c",
         "static const luaL_Reg base_funcs[] = {",
-        "static const luaL_Reg base_funcs[] = {\n  {\"forward\", forward},\n  {\"lock\", lock_table},",
+        "static const luaL_Reg base_funcs[] = {\n  {\"lock\", lock_table},",
     ),
     // Random numbers are a machine's own, and those that Redis gives.
     change(
@@ -129,6 +130,24 @@ TString *luaS_newlstr (lua_State *L, const char *str, size_t l) {
         "(nrand48(G(L)->random)%INT32_MAX) / (lua_Number)INT32_MAX",
     ),
     change("lmathlib.c", "srand(luaL_checkint(L, 1));", "seed_random(L, luaL_checkint(L, 1));"),
+    // Speed: names that are at hand, spare blocks of memory, and whole numbers without the C library.
+    change(
+        "lstate.h",
+        "typedef struct global_State {",
+        "#define NAMES 11
+#define SPARE_SIZES 20
+
+typedef struct global_State {
+  TString *names[NAMES];
+  void *spare[SPARE_SIZES];
+  size_t spare_bytes;",
+    ),
+    change("lstate.c", "g->ud = ud;", "g->ud = ud;\n  memset(g->spare, 0, sizeof(g->spare));\n  g->spare_bytes = 0;"),
+    change("lstate.c", "luaX_init(L);", "luaX_init(L);\n  make_names(L);"),
+    change("lstate.c", "(*g->frealloc)(g->ud, fromstate(L),", "free_spares(g);\n  (*g->frealloc)(g->ud, fromstate(L),"),
+    change("lmem.c", "(*g->frealloc)(g->ud, block,", "resize_block(g, block,"),
+    change("lvm.c", "lua_number2str(s, n);", "write_number(s, n);"),
+    change("lobject.c", "*result = lua_str2number(", "if (read_digits(s, result)) return 1;\n  *result = lua_str2number("),
     // Work that one instruction can make long.
     change(
         "lvm.c",

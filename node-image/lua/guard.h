@@ -4,7 +4,9 @@
 #ifndef guard_h
 #define guard_h
 
+#include <math.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -16,6 +18,7 @@
 #include "ldo.h"
 #include "lobject.h"
 #include "lstate.h"
+#include "lstring.h"
 
 /* The bit of a table's flags that says that nothing may be written to it. Lua uses the lower five. */
 #define LOCKED 0x80
@@ -38,23 +41,6 @@ static inline int lock_table (lua_State *L) {
   t = (Table *)lua_topointer(L, 1);
   t->flags = lua_type(L, 2) == LUA_TBOOLEAN && !lua_toboolean(L, 2) ? 0 : t->flags | LOCKED;
   lua_settop(L, 1);
-  return 1;
-}
-
-static inline int forwarded (lua_State *L) {
-  lua_rawgeti(L, lua_upvalueindex(1), 1);
-  lua_insert(L, 1);
-  lua_pushvalue(L, lua_upvalueindex(2));
-  lua_insert(L, 2);
-  lua_call(L, lua_gettop(L) - 1, 1);
-  return 1;
-}
-
-/* forward(to, what): a function that calls `to[1]`, whatever that is then, with `what` before its own arguments. Since it is one of
-** C's, the line that calls it stays known where its result is returned. */
-static inline int forward (lua_State *L) {
-  lua_settop(L, 2);
-  lua_pushcclosure(L, forwarded, 2);
   return 1;
 }
 
@@ -113,9 +99,95 @@ static inline unsigned int hash_all (const uint64_t secret[2], const char *text,
     memcpy(&word, text, sizeof(word));
     hash = folded(hash ^ word, secret[1]);
   }
-  word = 0;
-  memcpy(&word, text, len);
+  for (word = 0; len > 0; len--) word = word << 8 | (unsigned char)text[len - 1];
   return (unsigned int)folded(hash ^ word, secret[1]);
+}
+
+/* The names that the node looks up or sets for each script. `Name` in `src/script/raw.rs` has the same order. */
+enum { NAME_KEYS, NAME_ARGV };
+
+static inline void make_names (lua_State *L) {
+  static const char *const names[NAMES] = {
+    "KEYS", "ARGV", "err", "ok", "double", "big_number", "verbatim_string", "format", "string", "map", "set"
+  };
+  int i;
+  for (i = 0; i < NAMES; i++) {
+    G(L)->names[i] = luaS_new(L, names[i]);
+    luaS_fix(G(L)->names[i]);
+  }
+}
+
+/* Small blocks of memory have sizes that are multiples of GRAIN. Freed ones are used again, up to MOST_SPARE bytes:
+** the collector frees hundreds at a time, which the system's allocator is slow at. */
+#define GRAIN 16
+#define MOST_SPARE (64 * 1024)
+#define is_small(size) ((size) <= GRAIN * SPARE_SIZES)
+#define rounded(size) (is_small(size) ? ((size) + GRAIN - 1) / GRAIN * GRAIN : (size))
+#define spares(g, size) ((g)->spare[(size) / GRAIN - 1])
+
+static inline void *resize_block (global_State *g, void *block, size_t old, size_t size) {
+  void *made = NULL;
+  old = rounded(old);
+  size = rounded(size);
+  if (old == size) return block;
+  if (!is_small(old) || !is_small(size)) return (*g->frealloc)(g->ud, block, old, size);
+  if (size > 0) {
+    made = spares(g, size);
+    if (made != NULL) {
+      spares(g, size) = *(void **)made;
+      g->spare_bytes -= size;
+    }
+    else if (size < old) return (*g->frealloc)(g->ud, block, old, size);  /* shrinking must not fail */
+    else if ((made = (*g->frealloc)(g->ud, NULL, 0, size)) == NULL) return NULL;
+    if (old == 0) return made;
+    memcpy(made, block, old < size ? old : size);
+  }
+  if (g->spare_bytes + old > MOST_SPARE) (*g->frealloc)(g->ud, block, old, 0);
+  else {
+    *(void **)block = spares(g, old);
+    spares(g, old) = block;
+    g->spare_bytes += old;
+  }
+  return made;
+}
+
+static inline void free_spares (global_State *g) {
+  size_t size;
+  for (size = GRAIN; is_small(size); size += GRAIN) {
+    while (spares(g, size) != NULL) {
+      void *block = spares(g, size);
+      spares(g, size) = *(void **)block;
+      (*g->frealloc)(g->ud, block, size, 0);
+    }
+  }
+}
+
+/* Whole numbers below this one have at most the 14 digits that Lua writes. */
+#define PLAIN_BELOW 1e14
+
+/* Writes a number as Lua does, whole numbers without `sprintf`. Returns the length. */
+static inline size_t write_number (char *text, lua_Number number) {
+  char digits[16], *first = digits + sizeof(digits);
+  size_t len;
+  uint64_t rest;
+  if (!(fabs(number) < PLAIN_BELOW) || number != (int64_t)number || (number == 0 && signbit(number)))
+    return sprintf(text, LUA_NUMBER_FMT, number);
+  rest = (uint64_t)(int64_t)fabs(number);
+  do *--first = '0' + rest % 10; while ((rest /= 10) > 0);
+  if (number < 0) *--first = '-';
+  len = digits + sizeof(digits) - first;
+  memcpy(text, first, len);
+  text[len] = 0;
+  return len;
+}
+
+/* Reads a text of at most 15 digits without `strtod`. Returns 0 for any other text. */
+static inline int read_digits (const char *text, lua_Number *number) {
+  int64_t value = 0;
+  int len = 0;
+  for (; len < 15 && text[len] >= '0' && text[len] <= '9'; len++) value = value * 10 + (text[len] - '0');
+  *number = (lua_Number)value;
+  return len > 0 && text[len] == 0;
 }
 
 #endif

@@ -1,5 +1,7 @@
 //! DEBUG, for tests of failovers and of copies.
 
+mod protocol;
+
 use std::time::Duration;
 
 use super::digest::{Digest, of_all, of_value};
@@ -78,6 +80,8 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             digests.iter().for_each(|digest| reply.simple(digest.to_string()));
             return Ok(());
         }
+        b"protocol" if args.len() == 3 => return protocol::reply(&mut server.reply(key), args.at(2)),
+        b"set-disable-deny-scripts" if args.len() == 3 => server.let_scripts_inspect(args.integer(2)? != 0),
         b"help" => return help::reply(&mut server.reply(key), args.len(), help::DEBUG),
         _ => {
             let given = String::from_utf8_lossy(args.at(1));

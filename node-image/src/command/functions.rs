@@ -13,7 +13,7 @@ use crate::server::{ClientKey, Server, ServerCommand, row};
 /// The part of the command table that is about functions.
 pub const COMMANDS: &[ServerCommand] = &[
     row(Group::Scripting, "fcall", -3, RUN, "7.0.0", "Invokes a function.", |server, key, args| {
-        server.call_function(key, args.at(1), numbered(args)?, false)
+        fcall(server, key, args, false)
     })
     .with_keys(KEYS),
     row(
@@ -23,7 +23,7 @@ pub const COMMANDS: &[ServerCommand] = &[
         READ,
         "7.0.0",
         "Invokes a read-only function.",
-        |server, key, args| server.call_function(key, args.at(1), numbered(args)?, true),
+        |server, key, args| fcall(server, key, args, true),
     )
     .with_keys(KEYS),
     row(
@@ -37,9 +37,11 @@ pub const COMMANDS: &[ServerCommand] = &[
     ),
 ];
 
-fn numbered<'a>(args: Args<'a>) -> Result<super::scripts::Given<'a>, CommandError> {
+fn fcall(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -> CommandResult {
     args.integer(2).map_err(|_| CommandError::text("ERR Bad number of keys provided"))?;
-    arguments(args)
+    let given = arguments(args)?;
+    let function = server.functions.ready(args.at(1))?;
+    server.run_script(key, &function, (args, given), reads_only)
 }
 
 fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -66,10 +68,11 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         (b"stats", 2) => {
             let counts = (server.functions.libraries().len(), server.functions.len());
+            let running = server.running_function(key)?;
             let mut reply = server.reply(key);
             reply.map(2);
             reply.bulk(b"running_script");
-            reply.nil(); // nobody is served while one runs
+            reply.raw(&running);
             reply.bulk(b"engines");
             reply.map(1);
             reply.bulk(b"LUA");
@@ -79,7 +82,7 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reply.bulk(b"functions_count");
             reply.count(counts.1);
         }
-        (b"kill", 2) => return Err(CommandError::text("NOTBUSY No scripts in execution right now.")),
+        (b"kill", 2) => server.kill_script(key, true)?,
         (b"help", count) => help::reply(&mut server.reply(key), count, help::FUNCTION)?,
         _ => return Err(wrong(args)),
     }

@@ -245,6 +245,9 @@ pub(super) const DEBUG: &[&str] = &[
     "POPULATE <count> [<prefix>] [<size>]",
     "    Create <count> string keys named key:<num>. If <prefix> is specified then",
     "    it is used instead of the 'key' prefix.",
+    "PROTOCOL <type>",
+    "    Reply with a sample of a type: string, integer, double, bignum, null, array,",
+    "    set, map, attrib, push, verbatim, true or false.",
     "RELOAD [NOSAVE]",
     "    Save the RDB on disk and reload it back to memory; with NOSAVE, the RDB that",
     "    is there.",
@@ -252,6 +255,8 @@ pub(super) const DEBUG: &[&str] = &[
     "    Setting it to 0 disables expiring keys in background when they are not",
     "    accessed (otherwise the Redis behavior). Setting it to 1 reenables back the",
     "    default.",
+    "SET-DISABLE-DENY-SCRIPTS <0|1>",
+    "    With 1, scripts may call DEBUG, and CLIENT LIST, INFO, ID and GETNAME.",
     "SLEEP <seconds>",
     "    Stop the server for <seconds>. Decimals allowed.",
 ];

@@ -1,6 +1,6 @@
 //! Scripts: EVAL, EVALSHA, EVAL_RO, EVALSHA_RO, SCRIPT.
 
-use super::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, KeySpec, help};
+use super::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, Handler, KeySpec, help};
 pub(super) use crate::script::Given;
 use crate::script::{Digest, unknown};
 use crate::server::{ClientKey, Server, ServerCommand, row};
@@ -108,20 +108,22 @@ const OUTSIDE: [&str; 36] = [
 /// Whether a script may run a command.
 #[must_use]
 pub fn may_run_in_scripts(spec: &CommandSpec) -> bool {
-    !spec.flags.intersects(Flags::ADMIN.union(Flags::NO_MULTI)) && !OUTSIDE.contains(&spec.name)
+    let is_inside = || matches!(spec.handler, Handler::Data(_)) || !OUTSIDE.contains(&spec.name);
+    !spec.flags.intersects(Flags::ADMIN.union(Flags::NO_MULTI)) && is_inside()
 }
 
 fn eval(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -> CommandResult {
     let given = arguments(args)?;
-    let digest = server.scripts()?.load(args.at(1), false)?;
-    server.run_script(key, &digest, given, reads_only)
+    let scripts = server.scripts()?;
+    let script = scripts.load(args.at(1), false).and_then(|digest| scripts.ready(&digest));
+    server.stats.evicted_scripts += scripts.take_evicted();
+    server.run_script(key, &script?, (args, given), reads_only)
 }
 
 fn evalsha(server: &mut Server, key: ClientKey, args: Args<'_>, reads_only: bool) -> CommandResult {
     let given = arguments(args)?;
-    let scripts = server.scripts()?;
-    let digest = Digest::parse(args.at(1)).filter(|digest| scripts.knows(digest)).ok_or_else(unknown)?;
-    server.run_script(key, &digest, given, reads_only)
+    let script = server.scripts()?.ready(&Digest::parse(args.at(1)).ok_or_else(unknown)?)?;
+    server.run_script(key, &script, (args, given), reads_only)
 }
 
 pub(super) fn arguments<'a>(args: Args<'a>) -> Result<Given<'a>, CommandError> {
@@ -165,8 +167,7 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
             server.reply(key).ok();
         }
         (b"flush", _) => return arity("flush"),
-        // No client is served while a script runs, so this always finds none. A time limit stops scripts.
-        (b"kill", 2) => return Err(CommandError::text("NOTBUSY No scripts in execution right now.")),
+        (b"kill", 2) => server.kill_script(key, false)?,
         (b"kill", _) => return arity("kill"),
         (b"debug", _) => return Err(CommandError::text("ERR there is no debugger for scripts here")),
         (b"help", count) => help::reply(&mut server.reply(key), count, help::SCRIPT)?,

@@ -1,17 +1,8 @@
-//! The arguments, results and errors of functions in Lua libraries.
+//! The arguments and results of functions in Lua libraries.
 
-use mlua::{IntoLua, Lua, LuaString, MultiValue, Table, Value, Variadic};
+use std::borrow::Cow;
 
-use super::problem::{Raised, caller};
-
-/// Why a function of a library fails.
-#[derive(Debug)]
-pub(super) enum Fault {
-    /// An error with this text.
-    Text(String),
-    /// The argument with this number, from 1, is not valid.
-    Argument(usize, String),
-}
+use super::raw::{Fault, Frame, Item, Outcome, digits};
 
 impl From<String> for Fault {
     fn from(text: String) -> Self {
@@ -25,51 +16,64 @@ impl From<&str> for Fault {
     }
 }
 
-/// The result of a function of a library.
-pub(super) type Outcome = Result<MultiValue, Fault>;
-
-/// Adds a function to a library. Its errors begin with the line of the script.
-pub(super) fn add(
-    lua: &Lua,
-    library: &Table,
-    name: &'static str,
-    call: impl Fn(&Lua, &[Value]) -> mlua::Result<Outcome> + 'static,
-) -> mlua::Result<()> {
-    let function = lua.create_function(move |lua, args: Variadic<Value>| {
-        call(lua, &args)?.map_err(|fault| {
-            let text = match fault {
-                Fault::Text(text) => text,
-                Fault::Argument(number, text) => format!("bad argument #{number} to '{name}' ({text})"),
-            };
-            Raised(caller(lua).unwrap_or_default() + &text).into_lua_error()
-        })
-    })?;
-    library.raw_set(name, function)
-}
-
-/// A result with one value.
-pub(super) fn one(lua: &Lua, value: impl IntoLua) -> mlua::Result<Outcome> {
-    Ok(Ok(MultiValue::from_iter([value.into_lua(lua)?])))
-}
-
 /// The text at `index`. A number is converted to its digits.
-pub(super) fn text(lua: &Lua, args: &[Value], index: usize) -> mlua::Result<Option<LuaString>> {
-    match args.get(index) {
-        Some(value @ (Value::String(_) | Value::Integer(_) | Value::Number(_))) => {
-            lua.coerce_string(value.clone())
-        }
-        _ => Ok(None),
+pub(super) fn text<'a>(frame: &Frame<'a>, index: usize) -> Result<Cow<'a, [u8]>, Fault> {
+    match frame.argument(index) {
+        Some(Item::Text(text)) => Ok(text.into()),
+        Some(Item::Number(number)) => Ok(digits(number, &mut [0; 32]).to_vec().into()),
+        _ => Err(expected("string", frame, index)),
     }
 }
 
 /// The number at `index`. A text with digits is converted.
-pub(super) fn number(lua: &Lua, args: &[Value], index: usize) -> mlua::Result<Option<f64>> {
-    lua.coerce_number(args.get(index).cloned().unwrap_or_default())
+pub(super) fn number(frame: &Frame<'_>, index: usize) -> Result<f64, Fault> {
+    frame.number(index).ok_or_else(|| expected("number", frame, index))
 }
 
 /// The error for an argument with the wrong type.
-pub(super) fn expected(what: &str, args: &[Value], index: usize) -> Fault {
-    let got = args.get(index).map_or("no value", Value::type_name);
-    let got = if got == "integer" { "number" } else { got };
+#[cold]
+fn expected(what: &str, frame: &Frame<'_>, index: usize) -> Fault {
+    let got = match frame.argument(index) {
+        None => "no value",
+        Some(Item::Nil) => "nil",
+        Some(Item::Boolean(_)) => "boolean",
+        Some(Item::Number(_)) => "number",
+        Some(Item::Text(_)) => "string",
+        Some(Item::Table(_)) => "table",
+        Some(Item::Null) => "userdata",
+        Some(Item::Other(name)) => name,
+    };
     Fault::Argument(index + 1, format!("{what} expected, got {got}"))
+}
+
+/// The position in a list that a key stands for, from 1.
+pub(super) fn position(key: Item<'_>) -> Option<usize> {
+    match key {
+        Item::Number(number) if number >= 1.0 && number == f64::from(number as u32) => Some(number as usize),
+        _ => None,
+    }
+}
+
+/// Makes a list whose length is not known. A short one gets its memory at once.
+#[derive(Default)]
+pub(super) struct List(usize);
+
+impl List {
+    /// How many items wait on the stack before there is a table.
+    const WAITING: u16 = 32;
+
+    /// Adds the value that was pushed last.
+    pub(super) fn add(&mut self, frame: &mut Frame<'_>) -> Outcome {
+        self.0 += 1;
+        match self.0.cmp(&Self::WAITING.into()) {
+            std::cmp::Ordering::Less => Ok(()),
+            std::cmp::Ordering::Equal => frame.gather(Self::WAITING),
+            std::cmp::Ordering::Greater => frame.set_item(self.0),
+        }
+    }
+
+    /// Leaves the list as the last value.
+    pub(super) fn end(self, frame: &mut Frame<'_>) -> Outcome {
+        u16::try_from(self.0).ok().filter(|len| *len < Self::WAITING).map_or(Ok(()), |len| frame.gather(len))
+    }
 }

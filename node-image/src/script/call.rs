@@ -1,110 +1,105 @@
 //! The functions by which scripts run commands: `redis.call`, `redis.pcall`, `redis.setresp`, `redis.acl_check_cmd`.
 
-use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 
-use mlua::{BorrowedBytes, Lua, MultiValue, Value};
+use mlua::{Lua, Table};
 use smallvec::SmallVec;
 
-use super::limits::{Limits, quickly};
-use super::problem::{Raised, text_of};
-use super::values::read_reply;
-use super::{Call, Purpose};
+use super::Purpose;
+use super::limits::Limits;
+use super::raw::{Fault, Frame, Item, Name, Outcome, add};
+use super::values::push_reply;
 use crate::resp::{Protocol, format_float};
 
 /// The largest size of all arguments of a command together. It is the same as for clients.
 const MOST_BYTES: usize = 1 << 30;
 
-/// Longer replies are converted in protected calls. Then a reply that is too large for Lua causes an ordinary error.
-const SHORT: usize = 1 << 20;
+/// How many instructions a command counts as. A command may take long, so the time is checked after a few of them.
+const STEPS: usize = 200;
 
-/// The state that a running script needs for its commands.
-pub(super) struct Service<'a, 'b> {
-    pub call: RefCell<&'a mut Call<'b>>,
-    pub limits: &'a Limits,
-    /// The protocol that the script has chosen by `redis.setresp`.
-    pub speaks: Cell<Protocol>,
+/// How many arguments a command can have without an allocation.
+const USUAL: usize = 16;
+
+/// Adds the functions to the library `redis`.
+pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
+    let raising = |succeeded: bool| if succeeded { Ok(()) } else { Err(Fault::Pushed) };
+    let used = Rc::clone(limits);
+    add(lua, library, "call", move |frame| raising(run(frame, &used, Purpose::Run(used.speaks.get()))?))?;
+    let used = Rc::clone(limits);
+    add(lua, library, "pcall", move |frame| run(frame, &used, Purpose::Run(used.speaks.get())).map(drop))?;
+    let used = Rc::clone(limits);
+    add(lua, library, "acl_check_cmd", move |frame| raising(run(frame, &used, Purpose::Check)?))?;
+    let used = Rc::clone(limits);
+    add(lua, library, "setresp", move |frame| {
+        used.speaks.set(match frame.number(0).map(|version| version as i64) {
+            _ if frame.count() != 1 => return refuse("server.setresp() requires one argument."),
+            Some(2) => Protocol::Resp2,
+            Some(3) => Protocol::Resp3,
+            _ => return refuse("RESP version must be 2 or 3."),
+        });
+        Ok(())
+    })?;
+    // All writes are replicated and kept, whatever a script chooses: copies and files never differ from their master.
+    add(lua, library, "set_repl", |frame| match frame.number(0).unwrap_or(0.0) as i64 {
+        _ if frame.count() != 1 => refuse("server.set_repl() requires one argument."),
+        0..=3 => Ok(()),
+        _ => refuse("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."),
+    })
 }
 
-impl Service<'_, '_> {
-    /// Handles a call from the prelude. The first argument is its number: `redis.call` 1, `redis.pcall` 2,
-    /// `redis.setresp` 3, `redis.acl_check_cmd` 4.
-    pub(super) fn serve(&self, lua: &Lua, mut args: MultiValue) -> mlua::Result<Value> {
-        let what = args.pop_front();
-        let running = Purpose::Run(self.speaks.get());
-        let raising = |purpose| match self.run(lua, &args, purpose)? {
-            (false, error) => Err(Raised(text_of(&error)).into_lua_error()),
-            (true, value) => Ok(value),
-        };
-        match what.as_ref().and_then(Value::as_i64) {
-            Some(1) => raising(running),
-            Some(2) => Ok(self.run(lua, &args, running)?.1),
-            Some(4) => raising(Purpose::Check),
-            _ => {
-                self.speaks.set(match args.front().and_then(Value::as_i64) {
-                    Some(2) if args.len() == 1 => Protocol::Resp2,
-                    Some(3) if args.len() == 1 => Protocol::Resp3,
-                    _ => return Err(Raised("ERR RESP version must be 2 or 3.".to_owned()).into_lua_error()),
-                });
-                Ok(Value::Nil)
+/// Fails with an error that names no line.
+pub(super) fn refuse(text: &str) -> Outcome {
+    Err(Fault::Reply(format!("ERR {text}")))
+}
+
+#[cold]
+fn push_error(frame: &mut Frame<'_>, text: &str) -> Result<bool, Fault> {
+    frame.push_text(text.as_bytes())?;
+    frame.wrap(Name::Err).map(|()| false)
+}
+
+/// Runs or checks a command, and pushes its reply or its error. Returns whether it succeeded.
+fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool, Fault> {
+    if frame.count() == 0 {
+        return push_error(frame, "ERR Please specify at least one argument for this call");
+    }
+    let mut digits = SmallVec::<[u8; 128]>::new();
+    let mut numbers = SmallVec::<[(usize, usize); 8]>::new();
+    let mut words = SmallVec::<[&[u8]; USUAL]>::new();
+    let mut bytes = 0;
+    for index in 0..frame.count() {
+        match frame.argument(index) {
+            Some(Item::Text(text)) => {
+                bytes += text.len();
+                words.push(text);
             }
+            Some(Item::Number(number)) => {
+                match number as i64 {
+                    whole if whole as f64 == number && whole != 0 && whole.unsigned_abs() < 1 << 53 => {
+                        digits.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
+                    }
+                    _ => digits.extend_from_slice(format_float(number).as_bytes()),
+                }
+                numbers.push((index, digits.len()));
+                words.push(&[]);
+            }
+            _ => return push_error(frame, "ERR Command arguments must be strings or integers"),
         }
     }
-
-    /// Runs or checks a command. Returns whether it succeeded, and its reply or error.
-    fn run(&self, lua: &Lua, args: &MultiValue, purpose: Purpose) -> mlua::Result<(bool, Value)> {
-        let refuse = |text: &str| -> mlua::Result<(bool, Value)> {
-            let error = lua.create_table()?;
-            error.raw_set("err", text)?;
-            Ok((false, Value::Table(error)))
-        };
-        if args.is_empty() {
-            return refuse("ERR Please specify at least one argument for this redis lib call");
-        }
-        let words: Option<SmallVec<[Word; 4]>> = args.iter().map(Word::of).collect();
-        let Some(words) = words else {
-            return refuse("ERR Lua redis lib command arguments must be strings or integers");
-        };
-        let words: SmallVec<[&[u8]; 4]> = words.iter().map(Word::bytes).collect();
-        if words.iter().map(|word| word.len()).sum::<usize>() > MOST_BYTES {
-            return refuse("ERR the arguments of a command have more than 1 GB together");
-        }
-        let mut call = self.call.try_borrow_mut().map_err(|_| mlua::Error::RecursiveMutCallback)?;
-        let called = match call(&words, purpose) {
-            Ok(called) => called,
-            Err(error) => return refuse(&error.to_string()),
-        };
-        if called.wrote {
-            self.limits.note_written();
-        }
-        let value = if called.reply.len() < SHORT {
-            quickly(lua, || read_reply(lua, &called.reply))?
-        } else {
-            read_reply(lua, &called.reply)?
-        };
-        Ok((called.reply.first() != Some(&b'-'), value))
+    if bytes > MOST_BYTES {
+        return push_error(frame, "ERR the arguments of a command have more than 1 GB together");
     }
-}
-
-/// An argument of a command.
-enum Word {
-    Text(BorrowedBytes),
-    Digits(Vec<u8>),
-}
-
-impl Word {
-    fn of(value: &Value) -> Option<Self> {
-        match value {
-            Value::String(text) => Some(Self::Text(text.as_bytes())),
-            Value::Integer(number) => Some(Self::Digits(number.to_string().into_bytes())),
-            Value::Number(number) => Some(Self::Digits(format_float(*number).into_bytes())),
-            _ => None,
+    let mut start = 0;
+    for &(index, end) in &numbers {
+        if let Some(word) = words.get_mut(index) {
+            *word = digits.get(start..end).unwrap_or_default();
         }
+        start = end;
     }
-
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Self::Text(text) => text,
-            Self::Digits(digits) => digits,
-        }
-    }
+    frame.charge(STEPS);
+    let outcome = limits.host.with(|host| match host.call(&words, purpose) {
+        Ok(reply) => push_reply(frame, reply).map(|()| reply.first() != Some(&b'-')),
+        Err(error) => push_error(frame, &error.to_string()),
+    });
+    outcome.unwrap_or_else(|| push_error(frame, "ERR commands can only be called while a script runs"))
 }

@@ -48,9 +48,7 @@ local function registers(by)
     elseif found.functions[lower(name)] then
       refuse("Function already exists in the library")
     end
-    found.functions[lower(name)] = function()
-      return run(seen.KEYS, seen.ARGV)
-    end
+    found.functions[lower(name)] = run
     found[#found + 1] = { name = name, description = given.description, flags = given.flags }
   end
 end

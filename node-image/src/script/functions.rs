@@ -3,15 +3,17 @@
 //! Source: "Redis functions" in Redis' documentation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use foldhash::quality::RandomState;
 use mlua::{Table, Value};
 
 use super::header::{ScriptFlags, named, of_library};
 use super::machine::{Machine, Program};
 use super::problem::{Chunk, failure};
-use super::{Call, Given, MOST_BYTES, Terms};
+use super::{Call, Given, MOST_BYTES, Ready, Terms};
 use crate::command::CommandError;
 pub use crate::persist::rdb::Text;
 
@@ -24,6 +26,17 @@ pub struct Function {
     pub description: Option<Vec<u8>>,
     /// The flags from the library.
     pub flags: ScriptFlags,
+}
+
+impl Function {
+    /// The name under which the function is found.
+    fn key(&self) -> Box<[u8]> {
+        self.name.as_bytes().to_ascii_lowercase().into()
+    }
+}
+
+fn not_found() -> CommandError {
+    CommandError::text("ERR Function not found")
 }
 
 /// A loaded library.
@@ -49,7 +62,7 @@ pub struct Functions {
     engine: Option<Box<Engine>>,
     libraries: BTreeMap<String, Library>,
     /// The position of each function, by its name in lower case.
-    places: HashMap<String, Place>,
+    places: HashMap<Box<[u8]>, Place, RandomState>,
     bytes: usize,
 }
 
@@ -62,7 +75,7 @@ struct Place {
 
 #[derive(Debug)]
 struct Engine {
-    machine: Machine,
+    machine: Rc<Machine>,
     /// The global variables that libraries see.
     place: Table,
     register: mlua::Function,
@@ -70,7 +83,7 @@ struct Engine {
 
 impl Engine {
     fn new() -> mlua::Result<Self> {
-        let machine = Machine::new(Chunk("@user_function"))?;
+        let machine = Rc::new(Machine::new(Chunk("@user_function"))?);
         let (place, register) = machine.prepare(include_str!("functions.lua"))?;
         Ok(Self { machine, place, register })
     }
@@ -128,15 +141,22 @@ impl Functions {
     /// # Errors
     /// If there is no function with this name.
     pub fn flags(&self, name: &[u8]) -> Result<ScriptFlags, CommandError> {
-        self.find(name).map(|(_, place)| place.flags)
+        self.find(name).map(|place| place.flags)
     }
 
-    fn find(&self, name: &[u8]) -> Result<(&str, &Place), CommandError> {
-        let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        let found = self.places.get_key_value(&name);
-        found
-            .map(|(name, place)| (name.as_str(), place))
-            .ok_or_else(|| CommandError::text("ERR Function not found"))
+    fn find(&self, name: &[u8]) -> Result<&Place, CommandError> {
+        let found = self.places.get(name).or_else(|| self.places.get(name.to_ascii_lowercase().as_slice()));
+        found.ok_or_else(not_found)
+    }
+
+    /// A function, ready to run.
+    ///
+    /// # Errors
+    /// If there is no function with this name.
+    pub(crate) fn ready(&self, name: &[u8]) -> Result<Ready, CommandError> {
+        let &Place { flags, program, .. } = self.find(name)?;
+        let machine = Rc::clone(&self.engine.as_ref().ok_or_else(not_found)?.machine);
+        Ok(Ready { machine, program, flags: Some(flags), is_function: true })
     }
 
     /// Loads a library. With `replace` it may replace one with the same name. `until` is the time limit for registering
@@ -165,7 +185,7 @@ impl Functions {
         let found = engine.machine.load(body, (&engine.place, &engine.register), until)?;
         let functions = registered(&found)?;
         let taken = |one: &&Function| {
-            let place = self.places.get(&one.name.to_ascii_lowercase());
+            let place = self.places.get(&one.key());
             place.is_some_and(|place| place.library != name)
         };
         if functions.is_empty() {
@@ -182,7 +202,7 @@ impl Functions {
         self.bytes += library.bytes();
         for (one, program) in library.functions.iter().zip(programs) {
             let place = Place { library: name.clone(), flags: one.flags, program };
-            self.places.insert(one.name.to_ascii_lowercase(), place);
+            self.places.insert(one.key(), place);
         }
         self.libraries.insert(name.clone(), library);
         Ok(name)
@@ -192,7 +212,7 @@ impl Functions {
         let Some(library) = self.libraries.remove(name) else { return false };
         self.bytes -= library.bytes();
         for one in &library.functions {
-            let place = self.places.remove(&one.name.to_ascii_lowercase());
+            let place = self.places.remove(&one.key());
             if let Some((engine, place)) = self.engine.as_ref().zip(place) {
                 engine.machine.forget(place.program);
             }
@@ -250,9 +270,7 @@ impl Functions {
         terms: Terms,
         call: &mut Call<'_>,
     ) -> Result<Vec<u8>, CommandError> {
-        let (name, place) = self.find(name)?;
-        let Some(engine) = &self.engine else { return Ok(Vec::new()) };
-        engine.machine.run((place.program, &name), given, terms, call)
+        self.ready(name)?.run_by(given, terms, call)
     }
 }
 

@@ -68,8 +68,8 @@ pub(super) fn of_script(text: &[u8]) -> Result<(&[u8], Option<ScriptFlags>), Com
     let Some((first, rest)) = split(text) else { return refuse("Invalid script shebang") };
     let first = String::from_utf8_lossy(first);
     let (engine, options) = first.split_once(char::is_whitespace).unwrap_or((&first, ""));
-    if engine != "lua" {
-        return refuse(&format!("Unexpected engine in script shebang: #!{engine}"));
+    if !engine.eq_ignore_ascii_case("lua") {
+        return refuse(&format!("Could not find scripting engine '{engine}'"));
     }
     let mut said = ScriptFlags::empty();
     for word in options.split_whitespace() {

@@ -1,16 +1,15 @@
 //! The Lua library `cjson`: converts between JSON and Lua values, like lua-cjson.
 
-use std::borrow::Cow;
+mod read;
+
 use std::cell::Cell;
-use std::fmt;
 use std::rc::Rc;
 
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
-use serde::Deserializer;
-use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
+use mlua::Lua;
 
-use super::arguments::{Fault, add, expected, one, text};
-use super::limits::{Limits, MOST_MEMORY};
+use super::arguments::{position, text};
+use super::limits::Limits;
+use super::raw::{Fault, Frame, Item, Outcome, Table, add, digits};
 
 /// The settings of the running script.
 pub(super) type Chosen = Rc<Cell<Settings>>;
@@ -48,57 +47,41 @@ impl Default for Settings {
 
 pub(super) fn library(
     lua: &Lua,
-    library: &Table,
+    library: &mlua::Table,
     limits: &Rc<Limits>,
     settings: &Chosen,
 ) -> mlua::Result<()> {
     let (used, watch) = (Rc::clone(settings), Rc::clone(limits));
-    add(lua, library, "encode", move |lua, args| {
-        let [value] = args else { return Ok(Err(Fault::Argument(1, "expected 1 argument".to_owned()))) };
-        let mut out = Vec::new();
-        let writer = Writer { lua, settings: used.get(), limits: &watch };
-        match writer.value(value, &mut out, 1)? {
-            Ok(()) => one(lua, lua.create_string(out)?),
-            Err(problem) => Ok(Err(problem.into())),
-        }
+    add(lua, library, "encode", move |frame| {
+        let Some(value) = frame.argument(0).filter(|_| frame.count() == 1) else {
+            return Err(Fault::Argument(1, "expected 1 argument".to_owned()));
+        };
+        let mut writer = Writer { out: Vec::with_capacity(512), settings: used.get(), limits: &watch };
+        writer.value(value, 1)?;
+        frame.push_text(&writer.out)
     })?;
     let (used, watch) = (Rc::clone(settings), Rc::clone(limits));
-    add(lua, library, "decode", move |lua, args| {
-        let Some(text) = text(lua, args, 0)? else { return Ok(Err(expected("string", args, 0))) };
-        let bytes = text.as_bytes();
-        let decode = |text: &[u8], is_disguised| {
-            let place = Place { lua, deeper: used.get().decode_depth, is_disguised, limits: &watch };
-            let mut source = serde_json::Deserializer::from_slice(text);
-            place.deserialize(&mut source).and_then(|value| source.end().map(|()| value))
-        };
-        let value = decode(&bytes, false).or_else(|error| match disguise(&bytes) {
-            Some(text) => decode(text.as_bytes(), true),
-            None => Err(error),
-        });
-        Ok(value
-            .map(|value| MultiValue::from_iter([value]))
-            .map_err(|error| format!("Expected JSON: {error}").into()))
+    add(lua, library, "decode", move |frame| {
+        read::decode(frame, &text(frame, 0)?, used.get().decode_depth, &watch)
     })?;
-    let count = |args: &[Value], index: usize| args.get(index).and_then(Value::as_usize);
-    let truth =
-        |args: &[Value], index: usize| args.get(index).is_some_and(|value| value.as_boolean() != Some(false));
-    set(lua, library, "encode_max_depth", settings, move |settings, args| {
-        settings.encode_depth = count(args, 0).unwrap_or(settings.encode_depth).min(MOST_DEPTH);
+    set(lua, library, "encode_max_depth", settings, |frame, settings| {
+        count(frame, 0, &mut settings.encode_depth, MOST_DEPTH)
     })?;
-    set(lua, library, "decode_max_depth", settings, move |settings, args| {
-        settings.decode_depth = count(args, 0).unwrap_or(settings.decode_depth);
+    set(lua, library, "decode_max_depth", settings, |frame, settings| {
+        count(frame, 0, &mut settings.decode_depth, MOST_DEPTH)
     })?;
-    set(lua, library, "encode_invalid_numbers", settings, move |settings, args| {
-        settings.odd_numbers = truth(args, 0);
+    set(lua, library, "encode_invalid_numbers", settings, |frame, settings| {
+        truth(frame, &mut settings.odd_numbers)
     })?;
-    set(lua, library, "encode_sparse_array", settings, move |settings, args| {
-        settings.sparse_as_objects = truth(args, 0);
-        settings.sparse_ratio = count(args, 1).unwrap_or(settings.sparse_ratio);
-        settings.sparse_from = count(args, 2).unwrap_or(settings.sparse_from);
+    set(lua, library, "encode_sparse_array", settings, |frame, settings| {
+        truth(frame, &mut settings.sparse_as_objects)?;
+        count(frame, 1, &mut settings.sparse_ratio, u32::MAX as usize)?;
+        count(frame, 2, &mut settings.sparse_from, u32::MAX as usize)
     })?;
-    // These settings have no effect that a script could see.
-    for name in ["encode_keep_buffer", "encode_number_precision", "decode_invalid_numbers"] {
-        set(lua, library, name, settings, |_, _| {})?;
+    // These settings stay as they are.
+    set(lua, library, "encode_number_precision", settings, |frame, _| count(frame, 0, &mut 14, 14))?;
+    for name in ["encode_keep_buffer", "decode_invalid_numbers"] {
+        set(lua, library, name, settings, |frame, _| truth(frame, &mut true))?;
     }
     Ok(())
 }
@@ -106,132 +89,137 @@ pub(super) fn library(
 /// Adds a function that changes a setting.
 fn set(
     lua: &Lua,
-    library: &Table,
+    library: &mlua::Table,
     name: &'static str,
     settings: &Chosen,
-    change: impl Fn(&mut Settings, &[Value]) + 'static,
+    change: fn(&mut Frame<'_>, &mut Settings) -> Outcome,
 ) -> mlua::Result<()> {
-    let settings = settings.clone();
-    add(lua, library, name, move |_, args| {
+    let settings = Rc::clone(settings);
+    add(lua, library, name, move |frame| {
         let mut changed = settings.get();
-        change(&mut changed, args);
-        settings.set(changed);
-        Ok(Ok(args.iter().cloned().collect()))
+        change(frame, &mut changed).map(|()| settings.set(changed))
     })
 }
 
-type Encoded = Result<(), String>;
-
-/// Writes Lua values as JSON.
-struct Writer<'a> {
-    lua: &'a Lua,
-    settings: Settings,
-    limits: &'a Limits,
+/// Sets a number to the argument at `index`, if there is one, and pushes it.
+fn count(frame: &mut Frame<'_>, index: usize, setting: &mut usize, most: usize) -> Outcome {
+    let given = frame.number(index).filter(|number| *number >= 0.0);
+    *setting = given.map_or(*setting, |number| most.min(number as usize));
+    frame.push_number(*setting as f64)
 }
 
-impl Writer<'_> {
-    fn value(&self, value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<Encoded> {
-        self.limits.spend(out.len())?;
-        match value {
-            Value::Nil | Value::LightUserData(_) => out.extend_from_slice(b"null"),
-            Value::Boolean(truth) => out.extend_from_slice(if *truth { b"true" } else { b"false" }),
-            Value::Integer(_) | Value::Number(_) => {
-                if !self.settings.odd_numbers && value.as_number().is_some_and(|number| !number.is_finite()) {
-                    return Ok(Err("Cannot serialise number: must not be NaN or Inf".to_owned()));
-                }
-                // Lua writes 14 digits, like lua-cjson.
-                let digits = self.lua.coerce_string(value.clone())?;
-                out.extend_from_slice(&digits.map(|digits| digits.as_bytes().to_vec()).unwrap_or_default());
-            }
-            Value::String(text) => self.string(&text.as_bytes(), out)?,
-            Value::Table(_) if depth > self.settings.encode_depth => {
-                return Ok(Err(format!("Cannot serialise, excessive nesting ({depth})")));
-            }
-            Value::Table(table) => return self.table(table, out, depth),
-            other => return Ok(Err(format!("Cannot serialise {}: type not supported", other.type_name()))),
-        }
-        Ok(Ok(()))
+/// Sets a switch to the first argument, if there is one, and pushes it.
+fn truth(frame: &mut Frame<'_>, setting: &mut bool) -> Outcome {
+    match frame.argument(0) {
+        None | Some(Item::Nil) => {}
+        Some(given) => *setting = !matches!(given, Item::Boolean(false) | Item::Text(b"off")),
     }
-
-    fn table(&self, table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<Encoded> {
-        let places = match places(table, &self.settings)? {
-            Ok(places) => places,
-            Err(problem) => return Ok(Err(problem)),
-        };
-        if let Some(places) = places {
-            out.push(b'[');
-            for index in 1..=places {
-                if index > 1 {
-                    out.push(b',');
-                }
-                if let Err(problem) = self.value(&table.raw_get(index)?, out, depth + 1)? {
-                    return Ok(Err(problem));
-                }
-            }
-            out.push(b']');
-            return Ok(Ok(()));
-        }
-        out.push(b'{');
-        let mut first = true;
-        for pair in table.pairs::<Value, Value>() {
-            let (key, value) = pair?;
-            if !std::mem::take(&mut first) {
-                out.push(b',');
-            }
-            let name = match &key {
-                Value::String(_) | Value::Integer(_) | Value::Number(_) => {
-                    self.lua.coerce_string(key.clone())?
-                }
-                _ => None,
-            };
-            let Some(name) = name else {
-                return Ok(Err("Cannot serialise table: table key must be a number or string".to_owned()));
-            };
-            self.string(&name.as_bytes(), out)?;
-            out.push(b':');
-            if let Err(problem) = self.value(&value, out, depth + 1)? {
-                return Ok(Err(problem));
-            }
-        }
-        out.push(b'}');
-        Ok(Ok(()))
-    }
-
-    /// Writes a string in pieces, because one with escapes can become many times longer.
-    fn string(&self, text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
-        out.push(b'"');
-        for piece in text.chunks(PIECE) {
-            self.limits.spend(out.len())?;
-            escape(piece, out);
-        }
-        out.push(b'"');
-        Ok(())
-    }
+    frame.push_boolean(*setting)
 }
 
 /// How many bytes of a string are written between two checks of the limits.
 const PIECE: usize = 1 << 16;
 
-/// The length of a list, including gaps. `None` if the table is not a list.
-fn places(table: &Table, settings: &Settings) -> mlua::Result<Result<Option<usize>, String>> {
-    let (mut items, mut last) = (0, 0);
-    for pair in table.pairs::<Value, Value>() {
-        match pair?.0.as_usize() {
-            Some(index) if index > 0 => last = index.max(last),
-            _ => return Ok(Ok(None)),
-        }
-        items += 1;
-    }
-    let Settings { sparse_as_objects, sparse_ratio, sparse_from, .. } = *settings;
-    if sparse_ratio > 0 && last > sparse_from && last > items * sparse_ratio {
-        let problem = "Cannot serialise table: excessively sparse array".to_owned();
-        return Ok(if sparse_as_objects { Ok(None) } else { Err(problem) });
-    }
-    Ok(Ok(Some(last).filter(|last| *last > 0)))
+/// Writes Lua values as JSON.
+struct Writer<'a> {
+    out: Vec<u8>,
+    settings: Settings,
+    limits: &'a Limits,
 }
 
-fn escape(text: &[u8], out: &mut Vec<u8>) {
-    for byte in text {
+#[cold]
+fn cannot(what: &str, why: &str) -> Outcome {
+    Err(format!("Cannot serialise {what}: {why}").into())
+}
+
+impl Writer<'_> {
+    fn value(&mut self, value: Item<'_>, depth: usize) -> Outcome {
+        self.limits.spend(self.out.len())?;
+        match value {
+            Item::Nil | Item::Null => self.out.extend_from_slice(b"null"),
+            Item::Boolean(truth) => self.out.extend_from_slice(if truth { b"true" } else { b"false" }),
+            Item::Number(number) if !number.is_finite() && !self.settings.odd_numbers => {
+                return cannot("number", "must not be NaN or Inf");
+            }
+            // Lua writes 14 digits, like lua-cjson.
+            Item::Number(number) => self.out.extend_from_slice(digits(number, &mut [0; 32])),
+            Item::Text(text) => return self.string(text),
+            Item::Table(_) if depth > self.settings.encode_depth => {
+                return Err(format!("Cannot serialise, excessive nesting ({depth})").into());
+            }
+            Item::Table(table) => {
+                return match self.places(table)? {
+                    Some(places) => self.list(table, places, depth + 1),
+                    None => self.object(table, depth + 1),
+                };
+            }
+            Item::Other(name) => return cannot(name, "type not supported"),
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, table: Table<'_>, places: usize, depth: usize) -> Outcome {
+        for index in 1..=places {
+            self.out.push(if index == 1 { b'[' } else { b',' });
+            self.value(table.get(index), depth)?;
+        }
+        self.out.push(b']');
+        Ok(())
+    }
+
+    fn object(&mut self, table: Table<'_>, depth: usize) -> Outcome {
+        self.out.push(b'{');
+        let mut is_first = true;
+        for (key, value) in table.pairs() {
+            if !std::mem::take(&mut is_first) {
+                self.out.push(b',');
+            }
+            match key {
+                Item::Text(name) => self.string(name),
+                Item::Number(number) => self.string(digits(number, &mut [0; 32])),
+                _ => cannot("table", "table key must be a number or string"),
+            }?;
+            self.out.push(b':');
+            self.value(value, depth)?;
+        }
+        self.out.push(b'}');
+        Ok(())
+    }
+
+    /// Writes a string in pieces, because one with escapes can become many times longer.
+    fn string(&mut self, text: &[u8]) -> Outcome {
+        self.out.push(b'"');
+        for piece in text.chunks(PIECE) {
+            self.limits.spend(self.out.len())?;
+            escape(piece, &mut self.out);
+        }
+        self.out.push(b'"');
+        Ok(())
+    }
+
+    /// The length of a list, including gaps. `None` if the table is not a list.
+    fn places(&self, table: Table<'_>) -> Result<Option<usize>, Fault> {
+        self.limits.walk(table)?;
+        let (mut items, mut last) = (0_usize, 0);
+        for (key, _) in table.pairs() {
+            let Some(index) = position(key) else { return Ok(None) };
+            (items, last) = (items + 1, index.max(last));
+        }
+        let Settings { sparse_as_objects, sparse_ratio, sparse_from, .. } = self.settings;
+        match sparse_ratio > 0 && last > sparse_from && last > items.saturating_mul(sparse_ratio) {
+            true if sparse_as_objects => Ok(None),
+            true => cannot("table", "excessively sparse array").map(|()| None),
+            false => Ok(Some(last).filter(|last| *last > 0)),
+        }
+    }
+}
+
+fn escape(mut text: &[u8], out: &mut Vec<u8>) {
+    let is_special = |byte: &u8| matches!(byte, 0..=31 | b'"' | b'\\' | b'/' | 127);
+    while let Some((plain, [byte, rest @ ..])) =
+        text.iter().position(is_special).and_then(|at| text.split_at_checked(at))
+    {
+        out.extend_from_slice(plain);
         match byte {
             b'"' | b'\\' | b'/' => out.extend_from_slice(&[b'\\', *byte]),
             8 => out.extend_from_slice(b"\\b"),
@@ -239,141 +227,9 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
             10 => out.extend_from_slice(b"\\n"),
             12 => out.extend_from_slice(b"\\f"),
             13 => out.extend_from_slice(b"\\r"),
-            0..=31 | 127 => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
-            _ => out.push(*byte),
+            _ => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
         }
+        text = rest;
     }
-}
-
-/// The first of 256 characters that stand for single bytes. They are in the last private plane of Unicode, and have no
-/// meaning.
-const DISGUISED: u32 = 0x10_FF00;
-
-/// lua-cjson accepts any bytes in a string, but JSON only allows valid text without control characters. This replaces
-/// all other bytes by characters without a meaning. `None` if there are no such bytes, or if the text contains these
-/// characters already.
-fn disguise(json: &[u8]) -> Option<String> {
-    let mut text = String::with_capacity(json.len());
-    let (mut quoted, mut escaped, mut found) = (false, false, false);
-    for piece in json.utf8_chunks() {
-        for char in piece.valid().chars() {
-            if u32::from(char) >= DISGUISED {
-                return None;
-            }
-            let disguised = char::from_u32(DISGUISED + u32::from(char)).filter(|_| quoted && char < ' ');
-            found |= disguised.is_some();
-            text.push(disguised.unwrap_or(char));
-            quoted ^= char == '"' && !escaped;
-            escaped = char == '\\' && !escaped;
-        }
-        text.extend(piece.invalid().iter().filter_map(|byte| char::from_u32(DISGUISED + u32::from(*byte))));
-        found |= !piece.invalid().is_empty();
-        if text.len() > MOST_MEMORY {
-            return None;
-        }
-    }
-    let escape = b"\\udbff\\udf";
-    let is_ambiguous = text.as_bytes().windows(escape.len()).any(|part| part.eq_ignore_ascii_case(escape));
-    (found && !is_ambiguous).then_some(text)
-}
-
-/// Turns the characters from [`disguise`] back into bytes.
-fn undisguised(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    for char in text.chars() {
-        match u32::from(char).checked_sub(DISGUISED).and_then(|byte| u8::try_from(byte).ok()) {
-            Some(byte) => bytes.push(byte),
-            None => bytes.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes()),
-        }
-    }
-    bytes
-}
-
-/// The context for turning a JSON value into a Lua value.
-#[derive(Clone, Copy)]
-struct Place<'a> {
-    lua: &'a Lua,
-    /// How many more levels of tables are allowed.
-    deeper: usize,
-    /// Strings were changed by [`disguise`].
-    is_disguised: bool,
-    limits: &'a Limits,
-}
-
-impl Place<'_> {
-    fn string(&self, text: &str) -> mlua::Result<LuaString> {
-        match self.is_disguised {
-            true => self.lua.create_string(undisguised(text)),
-            false => self.lua.create_string(text),
-        }
-    }
-
-    fn inside<E: serde::de::Error>(self) -> Result<Self, E> {
-        let deeper =
-            self.deeper.checked_sub(1).ok_or_else(|| E::custom("too many nested data structures"))?;
-        Ok(Self { deeper, ..self })
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for Place<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<Value, D::Error> {
-        self.limits.spend(0).map_err(D::Error::custom)?;
-        source.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Place<'_> {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON value")
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::NULL)
-    }
-
-    fn visit_bool<E>(self, truth: bool) -> Result<Value, E> {
-        Ok(Value::Boolean(truth))
-    }
-
-    fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_f64<E>(self, number: f64) -> Result<Value, E> {
-        Ok(Value::Number(number))
-    }
-
-    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Value, E> {
-        self.string(text).map(Value::String).map_err(E::custom)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let inside = self.inside()?;
-        let list = self.lua.create_table().map_err(A::Error::custom)?;
-        let mut index = 1;
-        while let Some(item) = items.next_element_seed(inside)? {
-            list.raw_set(index, item).map_err(A::Error::custom)?;
-            index += 1;
-        }
-        Ok(Value::Table(list))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut pairs: A) -> Result<Value, A::Error> {
-        let inside = self.inside()?;
-        let map = self.lua.create_table().map_err(A::Error::custom)?;
-        while let Some(name) = pairs.next_key::<Cow<'_, str>>()? {
-            let value = pairs.next_value_seed(inside)?;
-            let name = self.string(&name).map_err(A::Error::custom)?;
-            map.raw_set(name, value).map_err(A::Error::custom)?;
-        }
-        Ok(Value::Table(map))
-    }
+    out.extend_from_slice(text);
 }

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use mlua::{Lua, LuaString, Table, Value, Variadic};
+use mlua::{Lua, Table, Value};
 
 use super::arguments::text;
+use super::call::{self, refuse};
 use super::limits::Limits;
-use super::problem::Raised;
+use super::raw::add;
 use super::{Digest, bits, json, msgpack, packing};
 use crate::log::Level;
 
@@ -19,7 +20,7 @@ pub(super) fn host(lua: &Lua, limits: &Rc<Limits>, json: &json::Chosen) -> mlua:
         fill(&library)?;
         host.raw_set(name, library)
     };
-    library("redis", &|library| redis(lua, library))?;
+    library("redis", &|library| redis(lua, library).and_then(|()| call::library(lua, library, limits)))?;
     library("bit", &|library| bits::library(lua, library))?;
     library("cjson", &|library| json::library(lua, library, limits, json))?;
     library("cmsgpack", &|library| msgpack::library(lua, library, limits))?;
@@ -38,29 +39,24 @@ fn version_number() -> u32 {
 fn redis(lua: &Lua, library: &Table) -> mlua::Result<()> {
     library.raw_set("REDIS_VERSION", kv_core::REDIS_VERSION)?;
     library.raw_set("REDIS_VERSION_NUM", version_number())?;
-    let fail = |text: &str| Raised(format!("ERR {text}")).into_lua_error();
-    let sha1hex = move |lua: &Lua, args: Variadic<Value>| match text(lua, &args, 0)? {
-        Some(text) if args.len() == 1 => Ok(Digest::of(&text.as_bytes()).to_string()),
-        _ => Err(fail("wrong number of arguments")),
-    };
-    library.raw_set("sha1hex", lua.create_function(sha1hex)?)?;
-    let log = move |lua: &Lua, args: Variadic<Value>| {
-        let level = match args.first() {
-            _ if args.len() < 2 => return Err(fail("redis.log() requires two arguments or more.")),
-            Some(Value::Integer(level @ 0..=3)) => *level,
-            Some(Value::Integer(_)) => return Err(fail("Invalid debug level.")),
-            _ => return Err(fail("First argument must be a number (log level).")),
+    add(lua, library, "sha1hex", |frame| match text(frame, 0) {
+        Ok(text) if frame.count() == 1 => frame.push_text(&Digest::of(&text).digits()),
+        _ => refuse("wrong number of arguments"),
+    })?;
+    add(lua, library, "log", |frame| {
+        let level = match frame.number(0).map(|level| level as i64) {
+            _ if frame.count() < 2 => return refuse("server.log() requires two arguments or more."),
+            None => return refuse("First argument must be a number (log level)."),
+            Some(0) => Level::Debug,
+            Some(1) => Level::Verbose,
+            Some(2) => Level::Notice,
+            Some(3) => Level::Warning,
+            Some(_) => return refuse("Invalid log level."),
         };
-        let words = (1..args.len()).map(|index| text(lua, &args, index)).collect::<mlua::Result<Vec<_>>>()?;
-        let start = |word: LuaString| {
-            let bytes = word.as_bytes();
-            String::from_utf8_lossy(bytes.get(..MOST_LOGGED).unwrap_or(&bytes)).into_owned()
-        };
-        let words: Vec<String> = words.into_iter().flatten().map(start).collect();
-        let levels = [Level::Debug, Level::Verbose, Level::Notice, Level::Warning];
-        let level = usize::try_from(level).ok().and_then(|level| levels.get(level));
-        crate::log::write(level.copied().unwrap_or(Level::Notice), &words.join(" "));
+        let words = (1..frame.count()).filter_map(|index| text(frame, index).ok());
+        let start =
+            |word: &[u8]| String::from_utf8_lossy(word.get(..MOST_LOGGED).unwrap_or(word)).into_owned();
+        crate::log::write(level, &words.map(|word| start(&word)).collect::<Vec<_>>().join(" "));
         Ok(())
-    };
-    library.raw_set("log", lua.create_function(log)?)
+    })
 }

@@ -1,31 +1,27 @@
 //! The Lua machine, and how it runs scripts.
 
 use std::cell::{Cell, RefCell};
-use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Instant;
 
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 
-use super::call::Service;
-use super::limits::{Limits, MOST_MEMORY, quickly};
-use super::problem::{Chunk, Problem, failure, message, place, text_of};
-use super::values::{Form, string, write_reply};
-use super::{Call, Given, Terms, json, library};
-use crate::command::CommandError;
+use super::limits::{Limits, MOST_MEMORY, Span};
+use super::problem::{Chunk, describe, failure, message, text_of};
+use super::raw::{Frame, Item, Runner};
+use super::values::{Writer, push_strings};
+use super::{Given, Host, Terms, json, library};
+use crate::command::{CommandError, CommandResult};
 use crate::resp::{Protocol, Reply};
 
 /// The smallest size of a table in bytes.
 const TABLE: usize = 40;
 
-/// Larger arguments are created in protected calls. Then arguments that are too large for Lua cause an ordinary error.
-const SHORT: usize = 1 << 20;
-
 /// A script, or a function of a library. It is stored by its number in a Lua table, because Rust can only hold a
 /// limited number of Lua values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Program(i64);
+pub(super) struct Program(i32);
 
 #[derive(Debug)]
 pub(super) struct Machine {
@@ -34,12 +30,14 @@ pub(super) struct Machine {
     host: Table,
     /// The global variables that scripts see.
     seen: Table,
-    run: Function,
+    runner: Runner,
     /// Removes the arguments of the last script.
     clear: Function,
     programs: Table,
-    /// How many programs there have been.
-    made: Cell<i64>,
+    /// The highest number that a program has had.
+    made: Cell<i32>,
+    /// The numbers of programs that were forgotten.
+    free: RefCell<Vec<i32>>,
     limits: Rc<Limits>,
     json: json::Chosen,
 }
@@ -57,17 +55,18 @@ impl Machine {
         let limits = Limits::new(&lua)?;
         let json = json::Chosen::default();
         let host = library::host(&lua, &limits, &json)?;
-        host.raw_set("place", lua.create_function(|lua, (): ()| Ok(place(lua)))?)?;
-        host.raw_set("seed", fastrand::i32(0..i32::MAX / 2))?;
         host.raw_set("text", lua.create_function(|_, raised: Value| Ok(text_of(&raised)))?)?;
         let looks = Rc::clone(&limits);
-        host.raw_set("is_over", lua.create_function(move |_, (): ()| Ok(looks.over().is_some()))?)?;
+        host.raw_set("is_over", lua.create_function(move |_, (): ()| Ok(looks.is_over()))?)?;
         let programs = lua.create_table()?;
-        host.raw_set("programs", &programs)?;
-        let (seen, run, clear): (Table, Function, Function) =
+        let (seen, clear): (Table, Function) =
             lua.load(include_str!("prelude.lua")).set_name("=redis").call(&host)?;
         host.raw_set("compile", lua.create_function(compiler(seen.clone()))?)?;
-        Ok(Self { lua, host, seen, run, clear, programs, made: Cell::new(0), limits, json })
+        // The description is in a table, unlike the errors that Lua reports when it cannot call this function.
+        let describe = lua.create_function(|lua, raised: Value| Ok([describe(lua, &raised)]))?;
+        let runner = Runner::new(&lua, programs.clone(), seen.clone(), describe)?;
+        let (made, free) = Default::default();
+        Ok(Self { lua, host, seen, runner, clear, programs, made, free, limits, json })
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -97,7 +96,9 @@ impl Machine {
         let fail = |what: &str, why: String| CommandError::text(format!("ERR Error {what}: {why}"));
         let library = compile(&self.lua, text, Chunk::of(&self.lua).0, place)
             .map_err(|error| fail("compiling function", message(&error)))?;
-        self.limits.set(until.map(|until| (until, "FUNCTION LOAD timeout")));
+        let began = Instant::now();
+        let most = until.map(|until| until.saturating_duration_since(began));
+        self.limits.set(Some(Span { began, most, why: "FUNCTION LOAD timeout" }));
         let outcome = register.call::<(bool, Value)>(library);
         self.limits.set(None);
         if outcome.is_err() {
@@ -114,84 +115,78 @@ impl Machine {
 
     /// Stores a function, so that it can run until it is forgotten.
     pub(super) fn keep(&self, function: &Function) -> Result<Program, CommandError> {
-        let number = self.made.get() + 1;
+        let number = self.free.borrow_mut().pop().unwrap_or(self.made.get() + 1);
         self.programs.raw_set(number, function).map_err(|error| failure(&error))?;
-        self.made.set(number);
+        self.made.set(number.max(self.made.get()));
         Ok(Program(number))
     }
 
     pub(super) fn forget(&self, program: Program) {
         // Removing an entry needs no memory.
         let _ = self.programs.raw_set(program.0, Value::Nil);
+        self.free.borrow_mut().push(program.0);
     }
 
     /// Collects garbage if much memory is in use. Lua 5.1 does not do that by itself when memory runs out.
     fn tidy(&self) {
-        if self.lua.used_memory() > MOST_MEMORY / 4 {
+        if self.runner.memory() > MOST_MEMORY / 4 {
             let _ = self.clear.call::<()>(());
             let _ = self.lua.gc_collect();
         }
     }
 
-    /// Runs a program, and returns its reply. Errors contain `name`.
+    /// Runs a program, and adds its reply to `out`, which is empty. With `passes` it gets keys and arguments as its
+    /// parameters.
     pub(super) fn run(
         &self,
-        (program, name): (Program, &dyn Display),
-        given: Given<'_>,
+        (program, passes): (Program, bool),
+        (keys, arguments): Given<'_>,
         terms: Terms,
-        call: &mut Call<'_>,
-    ) -> Result<Vec<u8>, CommandError> {
+        host: &mut dyn Host,
+        out: &mut Vec<u8>,
+    ) -> CommandResult {
         self.json.set(json::Settings::default());
-        self.limits.set(terms.most.map(|most| (Instant::now() + most, TOO_LONG)));
-        let service =
-            Service { call: RefCell::new(call), limits: &self.limits, speaks: Cell::new(Protocol::Resp2) };
-        let outcome = self.lua.scope(|scope| {
-            let prepare = || {
-                let strings =
-                    |list: &[&[u8]]| self.lua.create_sequence_from(list.iter().map(|text| string(text)));
-                let serve = scope.create_function(|lua, args| service.serve(lua, args))?;
-                Ok((program.0, serve, strings(given.0)?, strings(given.1)?))
-            };
-            let is_short =
-                given.0.iter().chain(given.1).map(|text| text.len() + TABLE).sum::<usize>() < SHORT;
-            let prepared = if is_short { quickly(&self.lua, prepare) } else { prepare() };
-            self.run.call::<(bool, Value)>(prepared?)
+        self.limits.speaks.set(Protocol::Resp2);
+        self.limits.set(Some(Span { began: Instant::now(), most: terms.most, why: TOO_LONG }));
+        let give =
+            |frame: &mut Frame<'_>| push_strings(frame, keys).and_then(|()| push_strings(frame, arguments));
+        let outcome = self.limits.host.during(host, || {
+            self.runner.run((program.0, passes), give, |result| match result {
+                Ok(value) => self.reply(value, terms, out),
+                Err(raised) => Err(raised_error(raised)),
+            })
         });
         self.limits.set(None);
-        let reply = self.reply(outcome, name, service.speaks.get(), terms);
         self.tidy();
-        reply
+        outcome.unwrap_or(Err(CommandError::text("ERR not enough memory for the arguments of the script")))
     }
 
     /// Turns the result of a program into the reply for the client.
-    fn reply(
-        &self,
-        outcome: mlua::Result<(bool, Value)>,
-        name: &dyn Display,
-        spoke: Protocol,
-        terms: Terms,
-    ) -> Result<Vec<u8>, CommandError> {
-        let chunk = Chunk::of(&self.lua).0;
-        let problem = match outcome {
-            Ok((true, value)) => {
-                let mut out = Vec::new();
-                let most = terms.most_output.min(MOST_MEMORY);
-                let mut reply = Reply::new(&mut out, terms.protocol).limited(most);
-                let tables = Cell::new(self.lua.used_memory() / TABLE);
-                let form = Form { chose_resp3: spoke == Protocol::Resp3, depth: 0, tables: &tables };
-                write_reply(&mut reply, &value, form);
-                // A client with a lower limit is closed instead.
-                if most == MOST_MEMORY && out.len() > most {
-                    let text = format!("ERR the reply of script {name} has more than {most} bytes");
-                    return Err(CommandError::text(text));
-                }
-                return Ok(out);
-            }
-            Ok((false, raised)) => Problem::described(&raised, chunk),
-            Err(error) => Problem { text: format!("ERR {}", message(&error)), place: chunk.to_owned() },
-        };
-        Err(CommandError::text(format!("{} script: {name}, on {}.", problem.text, problem.place)))
+    fn reply(&self, value: Item<'_>, terms: Terms, out: &mut Vec<u8>) -> CommandResult {
+        let most = terms.most_output.min(MOST_MEMORY);
+        let reply = Reply::new(out, terms.protocol).limited(most);
+        let chose_resp3 = self.limits.speaks.get() == Protocol::Resp3;
+        Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE }.value(value, 0);
+        // A client with a lower limit is closed instead.
+        if most == MOST_MEMORY && out.len() > most {
+            return Err(CommandError::text(format!(
+                "ERR the reply of the script has more than {most} bytes"
+            )));
+        }
+        Ok(())
     }
+}
+
+/// The error of a program. It has no description if memory or the stack was too short for one.
+#[cold]
+fn raised_error(raised: Item<'_>) -> CommandError {
+    let text = |item| {
+        if let Item::Text(text) = item { String::from_utf8_lossy(text) } else { "unknown error".into() }
+    };
+    CommandError::text(match raised {
+        Item::Table(described) => text(described.get(1)).into_owned(),
+        other => format!("ERR Error running script, {}", text(other)),
+    })
 }
 
 fn compile(lua: &Lua, text: &[u8], name: &str, seen: &Table) -> mlua::Result<Function> {

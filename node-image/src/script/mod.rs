@@ -7,6 +7,7 @@ mod bits;
 mod call;
 mod functions;
 mod header;
+mod host;
 mod json;
 mod library;
 mod limits;
@@ -14,10 +15,13 @@ mod machine;
 mod msgpack;
 mod packing;
 mod problem;
+mod raw;
 mod values;
 
-use std::collections::{HashMap, VecDeque};
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::rc::Rc;
 use std::time::Duration;
 
 use foldhash::quality::RandomState;
@@ -27,12 +31,14 @@ use crate::command::CommandError;
 use crate::resp::Protocol;
 pub use functions::{Functions, Library, Policy, Text};
 pub use header::ScriptFlags;
+pub(crate) use host::{Host, Ready};
+pub(crate) use limits::asked_to_end;
 pub use limits::{MOST_MEMORY, forget_signals, heed_signals};
 use machine::{Machine, Program};
 use problem::Chunk;
 
-/// How many scripts are remembered that were run without `SCRIPT LOAD`. The oldest are forgotten first, as in Redis
-/// since 7.4.
+/// How many scripts are remembered that were run without `SCRIPT LOAD`. The one that has not run for the longest time
+/// is forgotten first.
 const PASSING: usize = 500;
 
 /// The largest size of all known scripts together. The same limit applies to functions.
@@ -52,18 +58,41 @@ impl Digest {
     /// Reads 40 hexadecimal digits.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(text).ok().filter(|text| text.len() == 40 && text.is_ascii())?;
-        let mut bytes = [0; 20];
-        for (byte, at) in bytes.iter_mut().zip((0..).step_by(2)) {
-            *byte = u8::from_str_radix(text.get(at..at + 2)?, 16).ok()?;
+        /// The value of each byte as a digit. Other bytes have higher bits set.
+        const VALUES: [u8; 256] = {
+            let (mut values, mut byte) = ([u8::MAX; 256], 0);
+            let mut rest = values.as_mut_slice();
+            while let [value, others @ ..] = rest {
+                if let Some(digit) = (byte as u8 as char).to_digit(16) {
+                    *value = digit as u8;
+                }
+                (rest, byte) = (others, byte + 1);
+            }
+            values
+        };
+        let value = |digit: u8| VALUES.get(usize::from(digit)).copied().unwrap_or(u8::MAX);
+        let (mut bytes, mut all) = ([0; 20], 0);
+        for (byte, [high, low]) in bytes.iter_mut().zip(<&[u8; 40]>::try_from(text).ok()?.as_chunks().0) {
+            *byte = value(*high) << 4 | value(*low);
+            all |= value(*high) | value(*low);
         }
-        Some(Self(bytes))
+        (all < 16).then_some(Self(bytes))
+    }
+
+    /// The 40 hexadecimal digits.
+    fn digits(&self) -> [u8; 40] {
+        let digit = |value: u8| if value < 10 { b'0' + value } else { b'a' + value - 10 };
+        let mut digits = [0; 40];
+        for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(self.0) {
+            *pair = [digit(byte >> 4), digit(byte & 15)];
+        }
+        digits
     }
 }
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&String::from_utf8_lossy(&self.digits()))
     }
 }
 
@@ -71,19 +100,27 @@ impl fmt::Display for Digest {
 #[derive(Debug)]
 struct Script {
     program: Program,
-    text: Box<[u8]>,
+    text: Rc<[u8]>,
     /// The flags in its first line (`#!lua flags=no-writes`), if there is one.
     flags: Option<ScriptFlags>,
-    /// The script was loaded by `SCRIPT LOAD`, so it stays.
-    kept: bool,
+    /// The key of the script in [`Scripts::passing`]. `None` if it was loaded by `SCRIPT LOAD`, so that it stays.
+    listed: Option<u64>,
+    /// The turn in which the script last ran.
+    used: Cell<u64>,
 }
 
 /// The Lua machine and the known scripts.
 #[derive(Debug)]
 pub struct Scripts {
-    machine: Machine,
+    machine: Rc<Machine>,
     known: HashMap<Digest, Script, RandomState>,
-    passing: VecDeque<Digest>,
+    /// The digests of the known texts. Looking a text up is much faster than computing its digest.
+    digests: HashMap<Rc<[u8]>, Digest, RandomState>,
+    /// The scripts that may be forgotten, each by a turn in which it ran. The order is corrected when one must go.
+    passing: BTreeMap<u64, Digest>,
+    turn: Cell<u64>,
+    /// How many scripts were forgotten since [`Scripts::take_evicted`] was called.
+    evicted: u64,
     bytes: usize,
 }
 
@@ -129,7 +166,8 @@ impl Scripts {
     /// If there is no memory for the machine.
     pub fn new() -> Result<Self, CommandError> {
         let machine = Machine::new(Chunk("@user_script")).map_err(|error| problem::failure(&error))?;
-        Ok(Self { machine, known: HashMap::default(), passing: VecDeque::new(), bytes: 0 })
+        let (known, digests, passing, turn) = Default::default();
+        Ok(Self { machine: Rc::new(machine), known, digests, passing, turn, evicted: 0, bytes: 0 })
     }
 
     /// The number of known scripts.
@@ -173,40 +211,80 @@ impl Scripts {
     /// # Errors
     /// If the text is not valid Lua, or if there is no room for it.
     pub fn load(&mut self, text: &[u8], keep: bool) -> Result<Digest, CommandError> {
+        let Some(&digest) = self.digests.get(text) else { return self.add(text, keep) };
+        if keep && let Some(listed) = self.known.get_mut(&digest).and_then(|script| script.listed.take()) {
+            self.passing.remove(&listed);
+        }
+        Ok(digest)
+    }
+
+    fn add(&mut self, text: &[u8], keep: bool) -> Result<Digest, CommandError> {
         let digest = Digest::of(text);
-        if let Some(script) = self.known.get_mut(&digest) {
-            if keep && !script.kept {
-                script.kept = true;
-                self.passing.retain(|other| *other != digest);
-            }
-            return Ok(digest);
+        if self.knows(&digest) {
+            return Err(CommandError::text("ERR another script has the same SHA-1: change the text"));
         }
-        if !keep {
-            while self.passing.len() >= PASSING || self.bytes + text.len() > MOST_BYTES {
-                let Some(oldest) = self.passing.pop_front() else { break };
-                self.forget(&oldest);
-            }
-        }
+        let (body, flags) = header::of_script(text)?;
+        while !keep && self.bytes + text.len() > MOST_BYTES && self.evict() {}
         if self.bytes.saturating_add(text.len()) > MOST_BYTES {
             return Err(CommandError::text(
                 "ERR too many bytes of scripts are loaded: SCRIPT FLUSH forgets them",
             ));
         }
-        let (body, flags) = header::of_script(text)?;
         let program = self.machine.compile(body)?;
-        self.bytes += text.len();
-        self.known.insert(digest, Script { program, text: text.into(), flags, kept: keep });
+        let turn = self.next_turn();
         if !keep {
-            self.passing.push_back(digest);
+            while self.passing.len() >= PASSING && self.evict() {}
+            self.passing.insert(turn, digest);
         }
+        self.bytes += text.len();
+        let text = Rc::<[u8]>::from(text);
+        self.digests.insert(Rc::clone(&text), digest);
+        self.known.insert(
+            digest,
+            Script { program, text, flags, listed: (!keep).then_some(turn), used: turn.into() },
+        );
         Ok(digest)
     }
 
-    fn forget(&mut self, digest: &Digest) {
-        if let Some(script) = self.known.remove(digest) {
-            self.bytes -= script.text.len();
-            self.machine.forget(script.program);
+    fn next_turn(&self) -> u64 {
+        self.turn.set(self.turn.get() + 1);
+        self.turn.get()
+    }
+
+    /// Forgets the script that has not run for the longest time. Returns false if none may be forgotten.
+    fn evict(&mut self) -> bool {
+        while let Some((listed, digest)) = self.passing.pop_first() {
+            if let Some(script) = self.known.get_mut(&digest).filter(|script| script.used.get() != listed) {
+                self.passing.insert(*script.listed.insert(script.used.get()), digest);
+            } else if let Some(script) = self.known.remove(&digest) {
+                self.bytes -= script.text.len();
+                self.digests.remove(&script.text);
+                self.machine.forget(script.program);
+                self.evicted += 1;
+                return true;
+            }
         }
+        false
+    }
+
+    /// How many scripts had to make way for others since the last call.
+    pub(crate) fn take_evicted(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted)
+    }
+
+    /// A script, ready to run. That counts as a use of it.
+    ///
+    /// # Errors
+    /// If the script is not known.
+    pub(crate) fn ready(&self, digest: &Digest) -> Result<Ready, CommandError> {
+        let script = self.known.get(digest).ok_or_else(unknown)?;
+        script.used.set(self.next_turn());
+        Ok(Ready {
+            machine: Rc::clone(&self.machine),
+            program: script.program,
+            flags: script.flags,
+            is_function: false,
+        })
     }
 
     /// Runs a script, and returns its reply.
@@ -220,15 +298,14 @@ impl Scripts {
         terms: Terms,
         call: &mut Call<'_>,
     ) -> Result<Vec<u8>, CommandError> {
-        let script = self.known.get(digest).ok_or_else(unknown)?;
-        self.machine.run((script.program, digest), given, terms, call)
+        self.ready(digest)?.run_by(given, terms, call)
     }
 }
 
 /// The error for an unknown digest.
 #[must_use]
 pub fn unknown() -> CommandError {
-    CommandError::text("NOSCRIPT No matching script. Please use EVAL.")
+    CommandError::text("NOSCRIPT No matching script.")
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::Lua;
 use rmp::{Marker, encode};
 
-use super::arguments::{Fault, Outcome, add, expected, number, one, text};
+use super::arguments::{List, position, text};
 use super::limits::{Limits, MOST_RESULTS};
+use super::raw::{Fault, Frame, Item, Outcome, Table, add};
 
 /// Tables that are nested more deeply than this are written as nil.
 const DEPTH: usize = 16;
@@ -14,120 +15,102 @@ const DEPTH: usize = 16;
 /// The deepest nesting when reading.
 const READ_DEPTH: usize = 1000;
 
-pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
+pub(super) fn library(lua: &Lua, library: &mlua::Table, limits: &Rc<Limits>) -> mlua::Result<()> {
     let watch = Rc::clone(limits);
-    add(lua, library, "pack", move |lua, args| {
-        if args.is_empty() {
-            return Ok(Err(Fault::Argument(0, "MessagePack pack needs input.".to_owned())));
+    add(lua, library, "pack", move |frame| {
+        if frame.count() == 0 {
+            return Err(Fault::Argument(0, "MessagePack pack needs input.".to_owned()));
         }
-        let mut out = Vec::new();
-        args.iter().try_for_each(|value| pack(value, &mut out, 0, &watch))?;
-        one(lua, lua.create_string(out)?)
+        let mut out = Vec::with_capacity(512);
+        (0..)
+            .map_while(|index| frame.argument(index))
+            .try_for_each(|value| pack(value, &mut out, 0, &watch))?;
+        frame.push_text(&out)
     })?;
     let watch = Rc::clone(limits);
-    add(lua, library, "unpack", move |lua, args| {
-        Ok(unpack(lua, args, usize::MAX, 0, &watch)?.map(|(_, values)| values))
+    add(lua, library, "unpack", move |frame| unpack(frame, usize::MAX, 0, &watch).map(drop))?;
+    let watch = Rc::clone(limits);
+    add(lua, library, "unpack_one", move |frame| {
+        let next = unpack(frame, 1, frame.number(1).unwrap_or(0.0) as usize, &watch)?;
+        put_offset(frame, next)
     })?;
     let watch = Rc::clone(limits);
-    add(lua, library, "unpack_one", move |lua, args| {
-        let from = number(lua, args, 1)?.unwrap_or(0.0);
-        with_offset(unpack(lua, args, 1, from as usize, &watch)?)
-    })?;
-    let watch = Rc::clone(limits);
-    add(lua, library, "unpack_limit", move |lua, args| {
-        let (limit, from) = (number(lua, args, 1)?.unwrap_or(1.0), number(lua, args, 2)?.unwrap_or(0.0));
-        with_offset(unpack(lua, args, limit as usize, from as usize, &watch)?)
+    add(lua, library, "unpack_limit", move |frame| {
+        let (limit, from) = (frame.number(1).unwrap_or(1.0), frame.number(2).unwrap_or(0.0));
+        let next = unpack(frame, limit as usize, from as usize, &watch)?;
+        put_offset(frame, next)
     })
 }
 
-/// Adds the offset of the next value in front of the others; -1 if there is none.
-fn with_offset(unpacked: Unpacked) -> mlua::Result<Outcome> {
-    Ok(unpacked.map(|(next, mut values)| {
-        values.push_front(Value::Number(next.map_or(-1.0, |next| next as f64)));
-        values
-    }))
+/// Puts the offset of the next value in front of the others; -1 if there is none.
+fn put_offset(frame: &mut Frame<'_>, next: Option<usize>) -> Outcome {
+    frame.push_number(next.map_or(-1.0, |next| next as f64)).map(|()| frame.sink())
 }
 
-fn pack(value: &Value, out: &mut Vec<u8>, depth: usize, limits: &Limits) -> mlua::Result<()> {
+/// Writing to memory cannot fail, and no value within the limit for memory is too long for 32 bits.
+fn pack(value: Item<'_>, out: &mut Vec<u8>, depth: usize, limits: &Limits) -> Outcome {
     limits.spend(out.len())?;
-    let failed = |_| mlua::Error::runtime("a value too long for MessagePack");
-    let len =
-        |len: usize| u32::try_from(len).map_err(|_| mlua::Error::runtime("a value too long for MessagePack"));
     match value {
-        Value::Boolean(truth) => {
-            encode::write_bool(out, *truth).map_err(|_| mlua::Error::runtime("no memory"))
-        }
-        Value::Integer(number) => encode::write_sint(out, *number).map(drop).map_err(failed),
-        Value::Number(number) if *number == (*number as i64) as f64 => {
-            encode::write_sint(out, *number as i64).map(drop).map_err(failed)
+        Item::Boolean(truth) => _ = encode::write_bool(out, truth),
+        Item::Number(number) if number == (number as i64) as f64 => {
+            _ = encode::write_sint(out, number as i64)
         }
         // If the number fits into a 32-bit float without loss, it is written as one.
-        Value::Number(number) if f64::from(*number as f32) == *number => {
-            encode::write_f32(out, *number as f32).map_err(failed)
+        Item::Number(number) if f64::from(number as f32) == number => {
+            _ = encode::write_f32(out, number as f32)
         }
-        Value::Number(number) => encode::write_f64(out, *number).map_err(failed),
-        Value::String(text) => {
-            encode::write_str_len(out, len(text.as_bytes().len())?).map_err(failed)?;
-            out.extend_from_slice(&text.as_bytes());
-            Ok(())
+        Item::Number(number) => _ = encode::write_f64(out, number),
+        Item::Text(text) => {
+            _ = encode::write_str_len(out, text.len() as u32);
+            out.extend_from_slice(text);
         }
-        Value::Table(table) if depth < DEPTH => {
-            let (pairs, is_list) = shape(table)?;
+        Item::Table(table) if depth < DEPTH => {
+            limits.walk(table)?;
+            let (pairs, is_list) = shape(table);
             if is_list {
-                encode::write_array_len(out, len(pairs)?).map_err(failed)?;
-                return (1..=pairs)
-                    .try_for_each(|index| pack(&table.raw_get(index)?, out, depth + 1, limits));
+                _ = encode::write_array_len(out, pairs as u32);
+                return (1..=pairs).try_for_each(|index| pack(table.get(index), out, depth + 1, limits));
             }
-            encode::write_map_len(out, len(pairs)?).map_err(failed)?;
-            table.pairs::<Value, Value>().try_for_each(|pair| {
-                let (key, value) = pair?;
-                pack(&key, out, depth + 1, limits)?;
-                pack(&value, out, depth + 1, limits)
-            })
+            _ = encode::write_map_len(out, pairs as u32);
+            return table.pairs().try_for_each(|(key, value)| {
+                pack(key, out, depth + 1, limits)?;
+                pack(value, out, depth + 1, limits)
+            });
         }
-        _ => encode::write_nil(out).map_err(|_| mlua::Error::runtime("no memory")),
+        _ => _ = encode::write_nil(out),
     }
+    Ok(())
 }
 
 /// The number of pairs in a table, and whether it is a list without gaps.
-fn shape(table: &Table) -> mlua::Result<(usize, bool)> {
-    let (mut pairs, mut last) = (0, Some(0));
-    for pair in table.pairs::<Value, Value>() {
-        pairs += 1;
-        let index = pair?.0.as_usize().filter(|index| *index > 0);
-        last = last.zip(index).map(|(last, index)| index.max(last));
-    }
-    Ok((pairs, last == Some(pairs)))
+fn shape(table: Table<'_>) -> (usize, bool) {
+    let (pairs, last) = table.pairs().fold((0, Some(0)), |(pairs, last), (key, _)| {
+        (pairs + 1, last.zip(position(key)).map(|(last, index)| index.max(last)))
+    });
+    (pairs, last == Some(pairs))
 }
 
-type Unpacked = Result<(Option<usize>, MultiValue), Fault>;
-
-fn unpack(lua: &Lua, args: &[Value], limit: usize, from: usize, limits: &Limits) -> mlua::Result<Unpacked> {
-    let Some(text) = text(lua, args, 0)? else {
-        return Ok(Err(expected("string", args, 0)));
-    };
-    let bytes = text.as_bytes();
+/// Pushes up to `limit` values. Returns the offset of the next one, if there is one.
+fn unpack(frame: &mut Frame<'_>, limit: usize, from: usize, limits: &Limits) -> Result<Option<usize>, Fault> {
+    let bytes = text(frame, 0)?;
     let Some(rest) = bytes.get(from..) else {
-        return Ok(Err(format!("Start offset {from} greater than input length {}.", bytes.len()).into()));
+        return Err(format!("Start offset {from} greater than input length {}.", bytes.len()).into());
     };
-    let mut reader = Reader { lua, rest, limits };
-    let mut values = MultiValue::new();
-    while !reader.rest.is_empty() && values.len() < limit {
-        if values.len() >= MOST_RESULTS {
-            return Ok(Err("too many results to unpack".into()));
+    let mut reader = Reader { rest, limits };
+    while !reader.rest.is_empty() && frame.pushed() < limit {
+        if frame.pushed() >= MOST_RESULTS {
+            return Err("too many results to unpack".into());
         }
-        match reader.value(0)? {
-            Some(value) => values.push_back(value),
-            None => return Ok(Err("Missing bytes in input.".into())),
-        }
+        reader.value(frame, 0)?;
     }
-    let next = (!reader.rest.is_empty()).then(|| bytes.len() - reader.rest.len());
-    Ok(Ok((next, values)))
+    Ok((!reader.rest.is_empty()).then(|| bytes.len() - reader.rest.len()))
 }
 
 /// The meaning of the first bytes of a value.
 enum Head {
-    Whole(Value),
+    Nil,
+    Boolean(bool),
+    Number(f64),
     /// A string, or binary data.
     Bytes(usize),
     List(usize),
@@ -136,7 +119,6 @@ enum Head {
 
 /// Reads values. The methods return `None` if the data is cut off or not valid.
 struct Reader<'a> {
-    lua: &'a Lua,
     rest: &'a [u8],
     limits: &'a Limits,
 }
@@ -161,9 +143,9 @@ impl<'a> Reader<'a> {
     fn head(&mut self) -> Option<Head> {
         let [first] = self.number()?;
         let number = match Marker::from_u8(first) {
-            Marker::Null => return Some(Head::Whole(Value::Nil)),
-            Marker::True => return Some(Head::Whole(Value::Boolean(true))),
-            Marker::False => return Some(Head::Whole(Value::Boolean(false))),
+            Marker::Null => return Some(Head::Nil),
+            Marker::True => return Some(Head::Boolean(true)),
+            Marker::False => return Some(Head::Boolean(false)),
             Marker::FixStr(len) => return Some(Head::Bytes(len.into())),
             Marker::Str8 | Marker::Bin8 => return self.len(1).map(Head::Bytes),
             Marker::Str16 | Marker::Bin16 => return self.len(2).map(Head::Bytes),
@@ -196,7 +178,7 @@ impl<'a> Reader<'a> {
             Marker::F64 => f64::from_be_bytes(self.number()?),
             Marker::Reserved => return None,
         };
-        Some(Head::Whole(Value::Number(number)))
+        Some(Head::Number(number))
     }
 
     /// Skips the byte with the type of an extension.
@@ -204,34 +186,31 @@ impl<'a> Reader<'a> {
         self.take(1).map(|_| Head::Bytes(len))
     }
 
-    fn value(&mut self, depth: usize) -> mlua::Result<Option<Value>> {
+    fn value(&mut self, frame: &mut Frame<'_>, depth: usize) -> Outcome {
         self.limits.spend(0)?;
-        let Some(head) = self.head() else { return Ok(None) };
-        match head {
-            Head::Whole(value) => Ok(Some(value)),
-            Head::Bytes(len) => {
-                let made = self.take(len).map(|bytes| self.lua.create_string(bytes));
-                made.transpose().map(|made| made.map(Value::String))
-            }
-            _ if depth >= READ_DEPTH => Ok(None),
+        let missing = || Fault::from("Missing bytes in input.");
+        match self.head().ok_or_else(missing)? {
+            Head::Nil => frame.push_nil(),
+            Head::Boolean(truth) => frame.push_boolean(truth),
+            Head::Number(number) => frame.push_number(number),
+            Head::Bytes(len) => frame.push_text(self.take(len).ok_or_else(missing)?),
+            _ if depth >= READ_DEPTH => Err(missing()),
             Head::List(len) => {
-                let list = self.lua.create_table()?;
-                for index in 1..=len {
-                    let Some(item) = self.value(depth + 1)? else { return Ok(None) };
-                    list.raw_set(index, item)?;
+                let mut list = List::default();
+                for _ in 0..len {
+                    self.value(frame, depth + 1)?;
+                    list.add(frame)?;
                 }
-                Ok(Some(Value::Table(list)))
+                list.end(frame)
             }
             Head::Map(len) => {
-                let map = self.lua.create_table()?;
+                frame.push_table(0)?;
                 for _ in 0..len {
-                    let Some(key) = self.value(depth + 1)? else { return Ok(None) };
-                    let Some(value) = self.value(depth + 1)? else { return Ok(None) };
-                    if !key.is_nil() {
-                        map.raw_set(key, value)?;
-                    }
+                    self.value(frame, depth + 1)?;
+                    self.value(frame, depth + 1)?;
+                    frame.set_pair()?;
                 }
-                Ok(Some(Value::Table(map)))
+                Ok(())
             }
         }
     }

@@ -3,10 +3,11 @@
 
 use std::rc::Rc;
 
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::{Lua, Table};
 
-use super::arguments::{Fault, Outcome, add, expected, number, one, text};
+use super::arguments::{number, text};
 use super::limits::{Limits, MOST_RESULTS};
+use super::raw::{Fault, Frame, Outcome, add};
 
 /// The size of the widest integer in bytes.
 const WIDEST: usize = 8;
@@ -132,76 +133,51 @@ impl Iterator for Format<'_> {
     }
 }
 
-/// Returns from a function of a library if there is a fault.
-macro_rules! valid {
-    ($outcome:expr) => {
-        match $outcome {
-            Ok(value) => value,
-            Err(problem) => return Ok(Err(problem)),
-        }
-    };
-}
-
 pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
     let watch = Rc::clone(limits);
-    add(lua, library, "size", move |lua, args| {
-        let format = text(lua, args, 0)?;
-        let format = format.as_ref().map(|text| text.as_bytes());
+    add(lua, library, "size", move |frame| {
         let mut size = 0_usize;
-        for part in Format::new(format.as_deref().unwrap_or_default()) {
+        for part in Format::new(&text(frame, 0)?) {
             watch.spend(0)?;
-            let part = valid!(part);
+            let part = part?;
             if matches!(part.item, Item::Terminated | Item::Fixed(0)) {
-                return Ok(Err(Fault::Argument(1, "variable-size format in 'size'".to_owned())));
+                return Err(Fault::Argument(1, "variable-size format in 'size'".to_owned()));
             }
             size = size.saturating_add(part.gap(size)).saturating_add(part.item.size());
         }
-        one(lua, size as f64)
+        frame.push_number(size as f64)
     })?;
     let watch = Rc::clone(limits);
-    add(lua, library, "pack", move |lua, args| {
-        let bytes = valid!(pack(lua, args, &watch)?);
-        one(lua, lua.create_string(bytes)?)
-    })?;
+    add(lua, library, "pack", move |frame| pack(frame, &watch))?;
     let watch = Rc::clone(limits);
-    add(lua, library, "unpack", move |lua, args| unpack(lua, args, &watch))
+    add(lua, library, "unpack", move |frame| unpack(frame, &watch))
 }
 
-fn pack(lua: &Lua, args: &[Value], limits: &Limits) -> mlua::Result<Result<Vec<u8>, Fault>> {
-    let format = text(lua, args, 0)?;
-    let format = format.as_ref().map(|text| text.as_bytes());
-    let (mut out, mut index) = (Vec::new(), 1);
-    for part in Format::new(format.as_deref().unwrap_or_default()) {
+fn pack(frame: &mut Frame<'_>, limits: &Limits) -> Outcome {
+    let (mut out, mut index) = (Vec::with_capacity(128), 1);
+    for part in Format::new(&text(frame, 0)?) {
         limits.spend(out.len())?;
-        let part = valid!(part);
+        let part = part?;
         out.resize(out.len() + part.gap(out.len()), 0);
-        if part.item == Item::Padding {
-            out.push(0);
-            continue;
-        }
         match part.item {
+            Item::Padding => {
+                out.push(0);
+                continue;
+            }
             Item::Fixed(_) | Item::Terminated => {
-                let Some(text) = text(lua, args, index)? else {
-                    return Ok(Err(expected("string", args, index)));
-                };
-                let bytes = text.as_bytes();
+                let bytes = text(frame, index)?;
                 let size = if let Item::Fixed(size @ 1..) = part.item { size } else { bytes.len() };
                 let Some(bytes) = bytes.get(..size) else {
-                    return Ok(Err(Fault::Argument(index + 1, "string too short".to_owned())));
+                    return Err(Fault::Argument(index + 1, "string too short".to_owned()));
                 };
                 out.extend_from_slice(bytes);
                 out.extend((part.item == Item::Terminated).then_some(0));
             }
-            item => {
-                let Some(number) = number(lua, args, index)? else {
-                    return Ok(Err(expected("number", args, index)));
-                };
-                put(&mut out, item, number, part.little);
-            }
+            item => put(&mut out, item, number(frame, index)?, part.little),
         }
         index += 1;
     }
-    Ok(Ok(out))
+    frame.push_text(&out)
 }
 
 fn put(out: &mut Vec<u8>, item: Item, number: f64, little: bool) {
@@ -220,46 +196,41 @@ fn put(out: &mut Vec<u8>, item: Item, number: f64, little: bool) {
 }
 
 /// Reads the values. Also returns the position behind them, counted from 1.
-fn unpack(lua: &Lua, args: &[Value], limits: &Limits) -> mlua::Result<Outcome> {
-    let format = text(lua, args, 0)?;
-    let format = format.as_ref().map(|text| text.as_bytes());
-    let Some(data) = text(lua, args, 1)? else {
-        return Ok(Err(expected("string", args, 1)));
-    };
-    let bytes = data.as_bytes();
-    let mut at = number(lua, args, 2)?.map_or(0, |from| from as usize).saturating_sub(1);
-    let mut values: Vec<Value> = Vec::new();
-    for part in Format::new(format.as_deref().unwrap_or_default()) {
+fn unpack(frame: &mut Frame<'_>, limits: &Limits) -> Outcome {
+    let (format, bytes) = (text(frame, 0)?, text(frame, 1)?);
+    let mut at = frame.number(2).map_or(0, |from| from as usize).saturating_sub(1);
+    // The last value, if it is a number.
+    let mut last = None;
+    for part in Format::new(&format) {
         limits.spend(0)?;
-        let part = valid!(part);
-        if values.len() >= MOST_RESULTS {
-            return Ok(Err("too many results to unpack".into()));
+        let part = part?;
+        if frame.pushed() >= MOST_RESULTS {
+            return Err("too many results to unpack".into());
         }
         at = at.saturating_add(part.gap(at));
         let rest = bytes.get(at..).unwrap_or_default();
         let size = match part.item {
-            Item::Fixed(0) => match values.pop().and_then(|value| value.as_f64()) {
-                Some(size) if size >= 0.0 => size as usize,
-                _ => return Ok(Err("format 'c0' needs a previous size".into())),
-            },
-            Item::Terminated => match memchr::memchr(0, rest) {
-                Some(size) => size,
-                None => return Ok(Err("unfinished string in data".into())),
-            },
+            Item::Fixed(0) => {
+                frame.pop();
+                last.filter(|size| *size >= 0.0).ok_or("format 'c0' needs a previous size")? as usize
+            }
+            Item::Terminated => memchr::memchr(0, rest).ok_or("unfinished string in data")?,
             item => item.size(),
         };
         let Some(found) = rest.get(..size) else {
-            return Ok(Err(Fault::Argument(2, "data string too short".to_owned())));
+            return Err(Fault::Argument(2, "data string too short".to_owned()));
         };
-        at += size + usize::from(part.item == Item::Terminated);
+        at = at.saturating_add(size + usize::from(part.item == Item::Terminated));
         match part.item {
             Item::Padding => {}
-            Item::Fixed(_) | Item::Terminated => values.push(Value::String(lua.create_string(found)?)),
-            item => values.push(Value::Number(get(item, found, part.little))),
+            Item::Fixed(_) | Item::Terminated => {
+                last = None;
+                frame.push_text(found)?;
+            }
+            item => frame.push_number(*last.insert(get(item, found, part.little)))?,
         }
     }
-    values.push(Value::Number((at + 1) as f64));
-    Ok(Ok(MultiValue::from_vec(values)))
+    frame.push_number(at as f64 + 1.0)
 }
 
 fn get(item: Item, bytes: &[u8], little: bool) -> f64 {

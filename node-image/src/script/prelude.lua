@@ -1,10 +1,9 @@
 -- What a script sees: the functions of Lua 5.1 that Redis lets it use, and the server's own, none of which it can change.
 -- Runs once. `host` holds what Rust provides. Its errors are objects, of which `host.text` gives the text.
 local host = ...
-local error, forward, lock, pcall, seed, setmetatable, tostring, type, xpcall =
-  error, forward, lock, pcall, math.randomseed, setmetatable, tostring, type, xpcall
+local error, lock, pcall, setmetatable, tostring, type, xpcall = error, lock, pcall, setmetatable, tostring, type, xpcall
 
-local redis, cjson, programs, turn = host.redis, host.cjson, host.programs, host.seed
+local redis, cjson = host.redis, host.cjson
 
 local function answer(field, text)
   if type(text) ~= "string" then
@@ -27,17 +26,10 @@ function redis.error_reply(text)
   return answer("err", text)
 end
 
--- Holds what runs the commands of the script that runs.
-local service = {}
-
-redis.call, redis.pcall, redis.setresp = forward(service, 1), forward(service, 2), forward(service, 3)
-redis.acl_check_cmd = forward(service, 4)
-
 -- Effects are replicated, always; there is no debugger.
 function redis.replicate_commands()
   return true
 end
-function redis.set_repl() end
 function redis.breakpoint()
   return false
 end
@@ -147,26 +139,13 @@ end
 
 host.lock, host.only = lock, only
 
-local function give(keys, arguments)
+local function clear()
   lock(globals, false)
-  globals.KEYS, globals.ARGV = keys, arguments
+  globals.KEYS, globals.ARGV = {}, {}
   lock(globals)
 end
 
 only(globals)
-give({}, {})
+clear()
 
-local function describe(problem)
-  return { problem, host.place() }
-end
-
-return globals, function(program, by, keys, arguments)
-  service[1] = by
-  give(keys, arguments)
-  -- What one script makes of the random numbers is nothing to the next.
-  turn = turn + 1
-  seed(turn)
-  return xpcall(programs[program], describe)
-end, function()
-  give({}, {})
-end
+return globals, clear

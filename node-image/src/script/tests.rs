@@ -140,6 +140,28 @@ fn the_oldest_scripts_that_nobody_loaded_make_way() {
 }
 
 #[test]
+fn a_script_that_runs_again_outlasts_newer_ones() {
+    let mut scripts = Scripts::new().unwrap();
+    let mut load = |n: usize| scripts.load(format!("return {n}").as_bytes(), false).unwrap();
+    let all: Vec<_> = (0..PASSING).map(&mut load).collect();
+    scripts.run(&all[0], (&[], &[]), FREE, &mut |_, _| Err(CommandError::Syntax)).unwrap();
+    let new = scripts.load(b"return 'new'", false).unwrap();
+    assert_eq!([0, 1, 2].map(|n| scripts.knows(&all[n])), [true, false, true]);
+    assert_eq!(scripts.take_evicted(), 1);
+    let reply = scripts.run(&new, (&[], &[]), FREE, &mut |_, _| Err(CommandError::Syntax));
+    assert_eq!(reply.unwrap(), b"$3\r\nnew\r\n");
+}
+
+#[test]
+fn a_digest_has_forty_digits_in_any_case() {
+    let digest = Digest::of(b"return 1");
+    assert_eq!(Digest::parse(digest.to_string().to_uppercase().as_bytes()), Some(digest));
+    for wrong in ["+1".repeat(20), "g0".repeat(20), "0".repeat(39), "0".repeat(41)] {
+        assert_eq!(Digest::parse(wrong.as_bytes()), None, "{wrong}");
+    }
+}
+
+#[test]
 fn any_number_of_scripts_can_be_loaded() {
     let mut scripts = Scripts::new().unwrap();
     let all: Vec<_> = (0..10_000).map(|n| scripts.load(format!("return {n}").as_bytes(), true)).collect();

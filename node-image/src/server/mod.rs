@@ -203,7 +203,7 @@ pub struct Server {
     pub sentinel: Sentinel,
     /// Counters for each command.
     pub tally: Tally,
-    /// The libraries of functions. Empty while a function runs.
+    /// The libraries of functions.
     pub functions: Functions,
     /// Whether and how the process is about to end.
     pub ending: Ending,
@@ -271,7 +271,7 @@ impl Server {
             for event in &ready {
                 self.on_ready(event);
             }
-            while let Ok(event) = self.events.try_recv() {
+            while let Some(event) = self.next_event() {
                 self.on_event(event);
             }
             self.execute_hauls();
@@ -296,6 +296,7 @@ impl Server {
     /// then sends the replies. Replies that must wait for other nodes stay.
     fn flush(&mut self) {
         self.flush_aof();
+        self.note_flushed();
         self.acknowledge_stream();
         self.answer_offsets();
         self.feed_replicas();

@@ -4,6 +4,7 @@
 mod admission;
 mod blocking;
 mod blooms;
+mod busy_scripts;
 mod cli;
 mod clients;
 #[path = "../commands/mod.rs"]

@@ -64,7 +64,7 @@ fn tables_that_lie_deep_in_each_other_leave_room_on_the_stack() {
     for (call, why) in [
         ("return down(80, function() return cjson.encode(t) end)", "excessive nesting"),
         ("return down(80, function() return cmsgpack.unpack(string.rep('\\145', 1e5)) end)", "Missing bytes"),
-        ("return down(80, function() return cjson.decode(string.rep('[', 1e5)) end)", "Expected JSON"),
+        ("return down(80, function() return cjson.decode(string.rep('[', 1e5)) end)", "too many nested"),
         ("return down(1e5, function() return 1 end)", "too complex"),
     ] {
         let error = told(&node, &format!("{deep}{call}")).unwrap();

@@ -27,12 +27,40 @@ fn reply(server: &Process, three: bool, words: &[String]) -> Result<Value, Strin
 
 use redis::ConnectionLike;
 
+/// Parts of errors in which Redis 7.0, on the left, differs from Valkey 9.1 and from the node.
+const TEXTS: [(&str, &str); 9] = [
+    ("Unknown Redis command", "Unknown command"),
+    ("calling Redis command", "calling command"),
+    ("This Redis command", "This Valkey command"),
+    ("for this redis lib call", "for this call"),
+    ("Lua redis lib command arguments", "Command arguments"),
+    (" Please use EVAL.", ""),
+    ("redis.log()", "server.log()"),
+    ("Invalid debug level", "Invalid log level"),
+    ("Unexpected engine in script shebang: #!js", "Could not find scripting engine 'js'"),
+];
+
+/// A text of Redis 7.0 in the words of Valkey 9.1, which does not name the script in front of the line.
+fn as_valkey(text: &str) -> String {
+    let text = TEXTS.iter().fold(text.to_owned(), |text, (old, new)| text.replace(old, new));
+    match text.rsplit_once(" script: ").and_then(|(error, rest)| Some((error, rest.split_once(", on ")?.1))) {
+        Some((error, line)) => format!("{error} script: on {line}"),
+        None => text,
+    }
+}
+
 #[test]
 fn scripts_reply_as_those_of_redis_do() {
     let (redis, node) = (Process::redis(&[]), Process::node(&[]));
     let mut other = Vec::new();
     for (three, words) in commands() {
         let (theirs, ours) = (reply(&redis, three, &words), reply(&node, three, &words));
+        let theirs = match theirs {
+            Ok(Value::BulkString(text)) if text.starts_with(b"ERR ") => {
+                Ok(Value::BulkString(as_valkey(&String::from_utf8_lossy(&text)).into_bytes()))
+            }
+            other => other.map_err(|error| as_valkey(&error)),
+        };
         if theirs != ours {
             other.push(format!("{words:?}\n  redis: {theirs:?}\n   ours: {ours:?}"));
         }
@@ -190,4 +218,29 @@ fn a_script_that_declares_no_writes_runs_while_writes_are_paused() {
     assert_eq!([client.read(), client.run("MULTI")], [":7", "+OK"]);
     client.send(&script);
     assert_eq!([client.read(), client.run("EXEC")], ["+QUEUED", "*[:7]"]);
+}
+
+#[test]
+fn samples_of_replies_are_those_of_redis() {
+    let args = ["--enable-debug-command", "yes"];
+    let (redis, node) = (Process::redis(&args), Process::node(&args));
+    for name in
+        "string integer double bignum null array set map attrib verbatim true false nonesuch".split(' ')
+    {
+        let words = ["DEBUG", "PROTOCOL", name].map(str::to_owned);
+        // Redis 7.0 writes more digits of the same number.
+        for three in [true, false].into_iter().filter(|three| *three || name != "double") {
+            assert_eq!(reply(&node, three, &words), reply(&redis, three, &words), "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_script_that_has_begun_to_write_may_finish_without_memory() {
+    let node = Process::node(&["--maxmemory", "1"]);
+    let set_after = |first: &str| {
+        node.run::<()>(&["EVAL", &format!("redis.call('{first}', 'k') redis.call('SET', 'k', 'v')"), "0"])
+    };
+    assert_eq!(set_after("GET").unwrap_err().code(), Some("OOM"));
+    set_after("DEL").unwrap();
 }

@@ -10,18 +10,35 @@ use crate::commands::reply::Reply;
 use crate::support::wire::{Wire, compare};
 use crate::support::{Process, Run, until};
 
+/// Redis 7.0 does not name the command, and goes on after a second MULTI and after WATCH.
+#[test]
+fn a_command_that_is_not_allowed_fails_the_transaction_as_in_valkey() {
+    let node = Process::node(&[]);
+    let mut client = Wire::connect(&node);
+    for (command, name) in [
+        ("MULTI", "multi"),
+        ("WATCH x", "watch"),
+        ("SAVE", "save"),
+        ("SHUTDOWN", "shutdown"),
+        ("PSYNC ? -1", "psync"),
+    ] {
+        assert_eq!([client.run("MULTI"), client.run("SET x 1")], ["+OK", "+QUEUED"]);
+        assert_eq!(client.run(command), format!("-ERR Command '{name}' not allowed inside a transaction"));
+        assert_eq!(client.run("EXEC"), "-EXECABORT Transaction discarded because of previous errors.");
+        assert_eq!(client.run("GET x"), "$-1");
+    }
+}
+
 #[test]
 fn the_rules_are_those_of_redis() {
     compare(
         "a EXEC
          a DISCARD
          a MULTI
-         a MULTI
          a SET x 1
          a INCR x
          a LPUSH x y
          a GET x
-         a WATCH x
          a EXEC
          a MULTI
          a EXEC
@@ -36,13 +53,6 @@ fn the_rules_are_those_of_redis() {
          a GET x
          a MULTI
          a GET
-         a EXEC
-         a MULTI
-         a SAVE
-         a EXEC
-         a MULTI
-         a SHUTDOWN
-         a PSYNC ? -1
          a EXEC
          a MULTI
          a PING
@@ -315,6 +325,7 @@ fn random_transactions_come_out_as_in_redis() {
     };
     let (mut executed, mut refused) = (0, 0);
     let mut history = Vec::new();
+    let mut is_open = [false; 3];
     for step in 0..20_000 {
         let who = random.usize(..3);
         let command = match random.u8(..40) {
@@ -332,7 +343,9 @@ fn random_transactions_come_out_as_in_redis() {
             _ => generator.next(now()),
         };
         let name = name_of(&command);
+        // Within a transaction, Redis 7.0 goes on after these two, and Valkey does not.
         if LEFT_OUT.contains(&&*name)
+            || (is_open[who] && ["MULTI", "WATCH"].contains(&&*name))
             || (name == "LPOS" && command.len() > 3)
             || known::is_left_out(Kind::Redis7, &name, &command)
         {
@@ -356,6 +369,7 @@ fn random_transactions_come_out_as_in_redis() {
             "SEED={seed} step {step}: {:?}\n redis: {theirs:?}\n  ours: {ours:?}\nbefore: {history:#?}",
             queued[who].iter().map(|command| name_of(command)).collect::<Vec<_>>()
         );
+        is_open[who] = name == "MULTI" || (is_open[who] && name != "EXEC" && name != "DISCARD");
         match &ours {
             Reply::Line(line) if line == "+QUEUED" => queued[who].push(command),
             _ if name == "EXEC" || name == "DISCARD" => {

@@ -43,7 +43,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "migrate_cached_sockets:{}", server.migration_targets());
     line!(text, "evicted_keys:{}", stats.evicted);
     line!(text, "evicted_clients:{}", stats.evicted_clients);
-    line!(text, "evicted_scripts:0");
+    line!(text, "evicted_scripts:{}", server.stats.evicted_scripts);
     let exceeded = server.over_maxmemory_for();
     line!(text, "total_eviction_exceeded_time:{}", (stats.over_maxmemory + exceeded).as_millis());
     line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());

@@ -7,11 +7,15 @@
 
 use std::io::{self, Read};
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::command::{Args, CommandSpec, KeySpec};
+use smallvec::SmallVec;
+
+use crate::command::{Args, CommandSpec, Group, KeySpec};
 use crate::names;
 use crate::resp::{ParseError, Parsed, Reply, Request};
+use crate::server::execution::busy::Behind;
 use crate::server::{Client, ClientKey, Excess, Server, User};
 
 /// How many bytes are read from a client at a time. The limit is there so that all clients get a turn.
@@ -76,13 +80,15 @@ struct Recent {
     /// The name as it was written in the request.
     name: Vec<u8>,
     spec: Option<&'static CommandSpec>,
+    /// No command is found, because a script runs long. The path for unknown commands takes care of that case.
+    is_blind: bool,
 }
 
 impl Recent {
     #[inline]
     fn lookup(&mut self, name: &[u8]) -> Option<&'static CommandSpec> {
         if self.spec.is_none() || self.name != name {
-            let spec = names::table().lookup(name)?; // a name that is none may be long
+            let spec = names::table().lookup(name).filter(|_| !self.is_blind)?; // a name that is none may be long
             self.name.clear();
             self.name.extend_from_slice(name);
             self.spec = Some(spec);
@@ -168,8 +174,10 @@ impl Server {
         while let Some(key) = ready.next() {
             // Other requests may depend on data of the parent. So that data never waits in the buffer.
             let is_parent = self.clients.get(key).is_some_and(Client::is_parent);
-            if is_parent || buffer.len() - end < READ_CHUNK || group.len() >= most {
-                self.execute_group(&buffer, &mut group);
+            // Stored input may run at once, and no group is half gathered while a request runs.
+            let has_input = self.clients.get(key).is_some_and(|client| !client.input.is_empty());
+            if is_parent || has_input || buffer.len() - end < READ_CHUNK || group.len() >= most {
+                self.execute_group(&mut buffer, &mut group);
                 end = 0;
                 if began.is_some_and(|began| began.elapsed() > SLICE) {
                     // The remaining clients come first in the next tick.
@@ -188,7 +196,7 @@ impl Server {
                 group.push((key, end..end + count));
                 end = (end + count).next_multiple_of(LINE);
                 if is_parent {
-                    self.execute_group(&buffer, &mut group);
+                    self.execute_group(&mut buffer, &mut group);
                     end = 0;
                 }
             } else if self.clients.get(key).is_some_and(|client| !client.input.is_empty()) {
@@ -196,7 +204,7 @@ impl Server {
                 self.read_on(key);
             }
         }
-        self.execute_group(&buffer, &mut group);
+        self.execute_group(&mut buffer, &mut group);
         self.connections.read_buffer = buffer;
         self.connections.gathered = group;
     }
@@ -245,22 +253,55 @@ impl Server {
     }
 
     /// Runs the requests that were read from several clients.
-    pub(super) fn execute_group(&mut self, buffer: &[u8], group: &mut Vec<(ClientKey, Range<usize>)>) {
-        let inputs = group.iter().filter_map(|(_, range)| buffer.get(range.clone()));
-        if group.len() > 1 {
-            self.keyspace.warm(0, inputs.filter_map(first_key));
-            self.keyspace.forget();
-        }
-        for (key, range) in group.drain(..) {
-            let input = buffer.get(range).unwrap_or_default();
-            let used = self.execute_requests(key, input);
-            if let Some(client) = self.clients.get_mut(key) {
-                client.parser.dropped(used, &mut client.request);
-                client.input.extend_from_slice(input.get(used..).unwrap_or_default());
-                client.used(0);
+    pub(super) fn execute_group(&mut self, buffer: &mut Vec<u8>, group: &mut Vec<(ClientKey, Range<usize>)>) {
+        if group.len() < 2 {
+            if let Some((key, range)) = group.pop() {
+                self.execute_part(key, buffer.get(range).unwrap_or_default());
             }
-            self.read_on(key);
+            return;
         }
+        let inputs = group.iter().filter_map(|(_, range)| buffer.get(range.clone()));
+        self.keyspace.warm(0, inputs.filter_map(first_key));
+        self.keyspace.forget();
+        let shared = Rc::new(std::mem::take(buffer));
+        group.reverse();
+        self.execution.behind = Behind { buffer: Some(Rc::clone(&shared)), parts: std::mem::take(group) };
+        while let Some((key, range)) = self.execution.behind.parts.pop() {
+            self.execute_part(key, shared.get(range).unwrap_or_default());
+        }
+        *group = std::mem::take(&mut self.execution.behind).parts;
+        *buffer = Rc::unwrap_or_clone(shared);
+    }
+
+    /// Runs the requests that were read from a client, and stores the rest with it.
+    fn execute_part(&mut self, key: ClientKey, input: &[u8]) {
+        let used = self.execute_requests(key, input);
+        if let Some(client) = self.clients.get_mut(key) {
+            client.parser.dropped(used, &mut client.request);
+            client.input.extend_from_slice(input.get(used..).unwrap_or_default());
+            client.used(0);
+        }
+        self.read_on(key);
+    }
+
+    /// Prepares for reading requests in the middle of one that runs long. They are dispatched without their commands.
+    pub(in crate::server) fn interrupt_requests(&mut self) {
+        self.connections.batch.recent = Recent { is_blind: true, ..Recent::default() };
+        let Behind { buffer: Some(buffer), parts } = std::mem::take(&mut self.execution.behind) else {
+            return;
+        };
+        for (key, range) in parts {
+            if let Some(client) = self.clients.get_mut(key) {
+                client.input.extend_from_slice(buffer.get(range).unwrap_or_default());
+                client.stopped = true;
+            }
+            self.clients.wake(key);
+        }
+    }
+
+    /// Ends what [`Server::interrupt_requests`] has begun.
+    pub(in crate::server) fn resume_requests(&mut self) {
+        self.connections.batch.recent = Recent::default();
     }
 
     /// Reads from the client again in the next tick, if there may be more. An I/O thread gets its order at the end of
@@ -382,9 +423,14 @@ impl Server {
         let input = std::mem::take(&mut client.input);
         let used = self.execute_requests(key, &input);
         let Some(client) = self.clients.get_mut(key) else { return };
-        client.input = input;
+        // An I/O thread may have brought more during a script that ran long.
+        let late = std::mem::replace(&mut client.input, input);
         client.parser.dropped(used, &mut client.request);
         client.used(used);
+        if !late.is_empty() {
+            client.input.extend_from_slice(&late);
+            client.stopped = true;
+        }
     }
 
     /// Runs the complete requests in `input`. Returns how many bytes they had.
@@ -500,7 +546,7 @@ impl Server {
                 };
                 place.spec = name.and_then(|name| match usual {
                     true => batch.recent.lookup(name),
-                    false => table.lookup(name),
+                    false => table.lookup(name).filter(|_| !batch.recent.is_blind),
                 });
             }
         }
@@ -515,6 +561,26 @@ impl Server {
             input.get(request.args.get(first)?.clone())
         });
         self.keyspace.warm(client.db, keys);
+        let is_sorted = |parsing: &Parsing| parsing.spec.is_some_and(|spec| spec.group == Group::SortedSet);
+        if requests.first().is_some_and(is_sorted) || requests.last().is_some_and(is_sorted) {
+            self.warm_members(client.db, input, requests);
+        }
+    }
+
+    /// Like [`Server::warm`], for the members of sorted sets that the requests end with.
+    #[inline(never)]
+    fn warm_members(&self, db: usize, input: &[u8], requests: &[Parsing]) {
+        let mut in_order = false;
+        let members = requests.iter().filter_map(|Parsing { request, spec }| {
+            in_order |= match (*spec)?.name {
+                "zscore" => false,
+                "zadd" | "zincrby" | "zrem" | "zrank" | "zrevrank" => true,
+                _ => return None,
+            };
+            Some((input.get(request.args.get(1)?.clone())?, input.get(request.args.last()?.clone())?))
+        });
+        let members: SmallVec<[_; BATCH]> = members.collect();
+        self.keyspace.warm_members(db, &members, in_order);
     }
 
     fn protocol_error(&mut self, key: ClientKey, text: &str) {

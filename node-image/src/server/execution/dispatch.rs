@@ -20,6 +20,12 @@ impl Server {
             if is_http(args) {
                 return self.close_browser(key);
             }
+            // While a script runs long, all requests come without their command.
+            if self.is_busy()
+                && let Some(is_done) = self.dispatch_while_busy(key, args)
+            {
+                return is_done;
+            }
             let start = self.begin_reply(key, "");
             self.abort_transaction(key);
             // A stranger does not learn which commands there are.
@@ -34,6 +40,22 @@ impl Server {
         }
         self.counters.demand().look(None);
         let verdict = self.check(key, spec, args);
+        let is_done = self.carry_out(key, spec, args, verdict);
+        if is_done {
+            self.serve_waiting();
+        }
+        is_done
+    }
+
+    /// Does with a request what the gate has decided. Returns false if the request is held.
+    #[inline(always)]
+    pub(super) fn carry_out(
+        &mut self,
+        key: ClientKey,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        verdict: Verdict,
+    ) -> bool {
         if matches!(verdict, Verdict::Hold) {
             if let Some(client) = self.clients.get_mut(key) {
                 client.blocked = Some(Blocked::Pause);
@@ -56,7 +78,6 @@ impl Server {
         if spec.name != "asking" {
             self.end_asking(key);
         }
-        self.serve_waiting();
         true
     }
 

@@ -1,6 +1,7 @@
 //! Runs the commands that the gate has admitted, alone, in transactions or in scripts, and passes their effects on to
 //! the log of writes and to subscribers. The commands themselves are in `command/`.
 
+pub(super) mod busy;
 mod dispatch;
 pub(super) mod handler;
 mod libraries;
@@ -25,8 +26,12 @@ pub(crate) struct Execution {
     scratch: Vec<u8>,
     /// Takes the replies that nobody gets.
     void: Vec<u8>,
-    /// The known scripts, and the Lua machine. `None` before the first script, and while one runs.
+    /// The known scripts, and the Lua machine. `None` before the first script.
     scripts: Option<Box<Scripts>>,
+    scripting: scripting::Scripting,
+    interlude: busy::Interlude,
+    /// The clients of a group whose requests have not begun to run.
+    pub(super) behind: busy::Behind,
     /// Carries messages to the other shards.
     bus: Bus,
 }
@@ -39,11 +44,14 @@ impl Execution {
             scratch: Vec::new(),
             void: Vec::new(),
             scripts: None,
+            scripting: scripting::Scripting::default(),
+            interlude: busy::Interlude::default(),
+            behind: busy::Behind::default(),
             bus: Bus::default(),
         }
     }
 
-    /// The known scripts. `None` before the first script, and while one runs.
+    /// The known scripts. `None` before the first script.
     pub(crate) fn scripts(&self) -> Option<&Scripts> {
         self.scripts.as_deref()
     }

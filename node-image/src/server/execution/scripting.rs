@@ -2,22 +2,42 @@
 
 use std::time::Duration;
 
+use super::busy::Busy;
+use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
 use crate::names;
 use crate::resp::Protocol;
 use crate::script::{
-    Call, Called, Digest, Given, MOST_MEMORY, Purpose, ScriptFlags, Scripts, Terms, heed_signals,
+    Digest, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end, heed_signals,
 };
 use crate::server::gate::admission::{Verdict, out_of_memory};
 use crate::server::gate::rights::Moment;
 use crate::server::{Client, ClientKey, Replies, Server};
 
+/// The most bytes that a buffer keeps between two scripts.
+const KEPT: usize = 64 * 1024;
+
+/// What all runs of scripts share.
+#[derive(Default)]
+pub(super) struct Scripting {
+    /// Takes the replies of a script's commands.
+    replies: Vec<u8>,
+    /// Takes the reply of the script.
+    result: Vec<u8>,
+    /// The session of a client that has none, while its script runs.
+    session: Option<Box<Session>>,
+    /// Scripts may call `DEBUG`, and ask `CLIENT` about connections.
+    may_inspect: bool,
+}
+
 /// The limits for a script.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     reads_only: bool,
-    /// There was enough memory at the beginning, so the script may finish.
+    /// There was enough memory at the beginning, so the script may add data.
     roomy: bool,
+    /// The script has declared that it runs on a replica without a link.
+    allows_stale: bool,
 }
 
 /// The state of a client that is set aside while a script uses its connection.
@@ -28,12 +48,20 @@ struct Lent {
     replies: Replies,
     most_reply: usize,
     db: usize,
+    /// The script belongs to a transaction.
+    was_executing: bool,
+    had_session: bool,
 }
 
 impl Lent {
-    fn take(client: &mut Client) -> Self {
+    fn take(client: &mut Client, shared: &mut Scripting) -> Self {
+        let had_session = client.session.is_some();
+        let session = client.session.get_or_insert_with(|| shared.session.take().unwrap_or_default());
+        session.speaks = Some(client.protocol);
         Self {
-            output: std::mem::take(&mut client.output),
+            was_executing: std::mem::replace(&mut session.executing, true),
+            had_session,
+            output: std::mem::replace(&mut client.output, std::mem::take(&mut shared.replies)),
             written: std::mem::take(&mut client.written),
             protocol: client.protocol,
             replies: std::mem::replace(&mut client.replies, Replies::Sent),
@@ -42,14 +70,39 @@ impl Lent {
         }
     }
 
-    fn give_back(self, client: &mut Client) {
-        client.output = self.output;
+    fn give_back(self, client: &mut Client, shared: &mut Scripting) {
+        shared.replies = emptied(std::mem::replace(&mut client.output, self.output));
         client.written = self.written;
         client.protocol = self.protocol;
         client.replies = self.replies;
         client.most_reply = self.most_reply;
         client.db = self.db;
+        if let Some(session) = &mut client.session {
+            (session.speaks, session.executing) = (None, self.was_executing);
+            if !self.had_session && session.is_empty() {
+                shared.session = client.session.take();
+            }
+        }
     }
+}
+
+/// An empty buffer, with the memory of this one unless that is much.
+fn emptied(mut buffer: Vec<u8>) -> Vec<u8> {
+    buffer.clear();
+    if buffer.capacity() > KEPT { Vec::new() } else { buffer }
+}
+
+/// A script that is running, with its server.
+struct Run<'a> {
+    server: &'a mut Server,
+    key: ClientKey,
+    request: Args<'a>,
+    is_function: bool,
+    rules: Rules,
+    /// A command may have added to the stream.
+    wrote: bool,
+    /// A command may have changed data.
+    changed: bool,
 }
 
 impl Server {
@@ -58,10 +111,10 @@ impl Server {
     /// # Errors
     /// If there is no memory for the Lua machine.
     pub(crate) fn scripts(&mut self) -> Result<&mut Scripts, CommandError> {
-        if self.execution.scripts.is_none() {
-            self.execution.scripts = Some(Box::new(Scripts::new()?));
-        }
-        self.execution.scripts.as_deref_mut().ok_or_else(|| CommandError::text("ERR a script runs"))
+        Ok(match &mut self.execution.scripts {
+            Some(scripts) => scripts,
+            none => none.insert(Box::new(Scripts::new()?)),
+        })
     }
 
     /// Deletes all scripts.
@@ -69,46 +122,13 @@ impl Server {
         self.execution.scripts = None;
     }
 
-    /// Runs a script for a client, and replies with the result. `given` contains the keys and the other arguments.
-    ///
-    /// # Errors
-    /// If the script raises an error, or may not run.
-    pub(crate) fn run_script(
-        &mut self,
-        key: ClientKey,
-        digest: &Digest,
-        given: Given<'_>,
-        reads_only: bool,
-    ) -> CommandResult {
-        let said = self.scripts()?.flags(digest);
-        let rules = self.rules(said, reads_only)?;
-        let Some(scripts) = self.execution.scripts.take() else { return Ok(()) };
-        let outcome = self.run_program(key, rules, |terms, call| scripts.run(digest, given, terms, call));
-        self.execution.scripts = Some(scripts);
-        outcome
-    }
-
-    /// Calls a function of a library for a client, and replies with the result.
-    ///
-    /// # Errors
-    /// If there is no such function, if it raises an error, or if it may not run.
-    pub(crate) fn call_function(
-        &mut self,
-        key: ClientKey,
-        name: &[u8],
-        given: Given<'_>,
-        reads_only: bool,
-    ) -> CommandResult {
-        let said = self.functions.flags(name)?;
-        let rules = self.rules(Some(said), reads_only)?;
-        let functions = std::mem::take(&mut self.functions);
-        let outcome = self.run_program(key, rules, |terms, call| functions.run(name, given, terms, call));
-        self.functions = functions;
-        outcome
+    /// Whether scripts may call `DEBUG`, and ask `CLIENT` about connections. Tests of scripts need that.
+    pub(crate) fn let_scripts_inspect(&mut self, may: bool) {
+        self.execution.scripting.may_inspect = may;
     }
 
     /// The flags of a request. A script or a function that declares `no-writes` adds nothing to the stream, so it need
-    /// not wait while writes are held.
+    /// not wait while writes are held. One that declares other flags counts as a write.
     pub(in crate::server) fn flags_of(&self, spec: &CommandSpec, args: Args<'_>) -> Flags {
         let said = match spec.name {
             "eval" => ScriptFlags::of(args.at(1)),
@@ -118,15 +138,25 @@ impl Server {
             "fcall" => self.functions.flags(args.at(1)).ok(),
             _ => None,
         };
-        let reads_only = said.is_some_and(|said| said.contains(ScriptFlags::NO_WRITES));
-        if reads_only { spec.flags.difference(Flags::MAY_REPLICATE) } else { spec.flags }
+        match said {
+            None => spec.flags,
+            Some(said) if said.contains(ScriptFlags::NO_WRITES) => {
+                spec.flags.difference(Flags::MAY_REPLICATE)
+            }
+            Some(_) => spec.flags.union(Flags::WRITE),
+        }
     }
 
     /// The limits for a script. Flags in the script can prevent it from running on this node, or at this moment.
     /// Without flags, each command is checked when the script calls it.
     fn rules(&self, said: Option<ScriptFlags>, reads_only: bool) -> Result<Rules, CommandError> {
         let roomy = !self.out_of_memory();
-        let Some(said) = said else { return Ok(Rules { reads_only, roomy }) };
+        let Some(said) = said else {
+            if !self.tunables.serve_stale {
+                self.allow(Flags::empty())?;
+            }
+            return Ok(Rules { reads_only, roomy, allows_stale: false });
+        };
         let refuse = |text: &'static str| Err(CommandError::text(text));
         let writes = !said.contains(ScriptFlags::NO_WRITES);
         if said.contains(ScriptFlags::NO_CLUSTER) && self.tunables.cluster_enabled {
@@ -135,9 +165,9 @@ impl Server {
         if writes && reads_only {
             return refuse("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if writes || !said.contains(ScriptFlags::ALLOW_STALE) {
-            let flags = if writes { Flags::WRITE } else { Flags::READONLY };
-            self.allow(flags)?;
+        let allows_stale = !writes && said.contains(ScriptFlags::ALLOW_STALE);
+        if !allows_stale {
+            self.allow(if writes { Flags::WRITE } else { Flags::READONLY })?;
         }
         let roomy = roomy || said.contains(ScriptFlags::ALLOW_OOM);
         if writes && !roomy {
@@ -145,7 +175,7 @@ impl Server {
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
             );
         }
-        Ok(Rules { reads_only: !writes, roomy })
+        Ok(Rules { reads_only: !writes, roomy, allows_stale })
     }
 
     /// Refuses a command that the node's state does not allow at the moment. A script cannot wait.
@@ -159,134 +189,155 @@ impl Server {
         }
     }
 
-    fn run_program(
+    /// Runs a script or a function for a client, and replies with the result. `given` contains the keys and the other
+    /// arguments of `request`.
+    ///
+    /// # Errors
+    /// If the script raises an error, or may not run.
+    pub(crate) fn run_script(
         &mut self,
         key: ClientKey,
-        rules: Rules,
-        run: impl FnOnce(Terms, &mut Call<'_>) -> Result<Vec<u8>, CommandError>,
+        script: &Ready,
+        (request, given): (Args<'_>, Given<'_>),
+        reads_only: bool,
     ) -> CommandResult {
+        let rules = self.rules(script.flags, reads_only)?;
         heed_signals();
         let most = self.longest_script();
-        let nested = self.is_executing(key);
-        let before = self.log.offset();
+        let (before, errors) = (self.log.offset(), self.tally.total_errors());
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        let lent = Lent::take(client);
-        let terms = Terms {
-            most,
-            protocol: lent.protocol,
-            most_output: match client.most_output(&self.tunables) {
-                0 => usize::MAX,
-                most => usize::try_from(most).unwrap_or(usize::MAX),
-            },
+        let most_output = match client.most_output(&self.tunables) {
+            0 => usize::MAX,
+            most => usize::try_from(most).unwrap_or(usize::MAX),
         };
-        self.set_executing(key, true);
-        self.note_protocol(key, Some(terms.protocol));
-        let mut outcome = Ok(Vec::new());
-        let errors = self.tally.total_errors();
+        let terms = Terms { most, protocol: client.protocol, most_output };
+        let lent = Lent::take(client, &mut self.execution.scripting);
+        let mut result = std::mem::take(&mut self.execution.scripting.result);
+        let mut outcome = Ok(());
         self.atomically(|server| {
-            let mut call = |words: &[&[u8]], purpose| match purpose {
-                Purpose::Run(protocol) => server.call_from_script(key, words, protocol, rules),
-                Purpose::Check => server.check_for_script(key, words),
-            };
-            outcome = run(terms, &mut call);
+            let is_function = script.is_function;
+            let mut run = Run { server, key, request, is_function, rules, wrote: false, changed: false };
+            outcome = script.run(given, terms, &mut run, &mut result);
         });
-        self.note_protocol(key, None);
         if let Some(client) = self.clients.get_mut(key) {
-            lent.give_back(client);
+            lent.give_back(client, &mut self.execution.scripting);
         }
         self.note_written(key, before);
-        self.tally.script(errors, outcome.as_deref().ok());
-        let outcome = outcome.map(|reply| self.reply(key).raw(&reply));
-        if !nested {
-            self.set_executing(key, false);
+        let others = if self.is_busy() { self.end_busy() } else { 0 };
+        self.tally.script(errors + others, outcome.is_ok().then_some(result.as_slice()));
+        if outcome.is_ok() {
+            self.reply(key).raw(&result);
         }
+        self.execution.scripting.result = emptied(result);
+        self.send_own_messages(key);
+        self.tidy_session(key);
         outcome
     }
 
-    /// Sets the protocol for messages to the client itself. It may differ from that of the script.
-    fn note_protocol(&mut self, key: ClientKey, speaks: Option<Protocol>) {
-        if let Some(session) = self.clients.get_mut(key).and_then(|client| client.session.as_mut()) {
-            session.speaks = speaks;
-        }
-    }
-
-    /// How long a script may run if it writes nothing. Meanwhile the node does not answer, so a master could lose its
-    /// lease.
+    /// How long a script may run in a cluster if it writes nothing. Meanwhile the node does not answer the other nodes,
+    /// so a master could lose its lease. `None` outside of a cluster.
     pub(super) fn longest_script(&self) -> Option<Duration> {
         let lease =
             self.routing.config().map(|config| Duration::from_millis(config.failover.lease_ms * 2 / 3));
-        self.tunables.longest_script.into_iter().chain(lease).min()
+        let threshold =
+            self.tunables.longest_script.filter(|_| self.tunables.cluster_enabled || lease.is_some());
+        threshold.into_iter().chain(lease).min()
     }
+}
 
-    /// `redis.acl_check_cmd`: replies whether the client's user may run a command.
-    fn check_for_script(&self, key: ClientKey, words: &[&[u8]]) -> Result<Called, CommandError> {
-        let args = Args::new(words);
-        let Some(spec) = names::table().lookup(args.at(0)).map(|spec| as_asked(spec, args)) else {
-            return Err(CommandError::text("ERR Invalid command passed to redis.acl_check_cmd()"));
-        };
-        let may = self.clients.get(key).is_some_and(|client| self.objection(client, spec, args).is_none());
-        Ok(Called { reply: if may { b"#t\r\n" } else { b"#f\r\n" }.to_vec(), wrote: false })
-    }
-
-    fn call_from_script(
-        &mut self,
-        key: ClientKey,
-        words: &[&[u8]],
-        protocol: Protocol,
-        rules: Rules,
-    ) -> Result<Called, CommandError> {
-        let Some(spec) = words.first().and_then(|name| names::table().lookup(name)) else {
-            return Err(CommandError::text("ERR Unknown Redis command called from script"));
-        };
-        let words = names::translate(Some(spec), words);
+impl Host for Run<'_> {
+    fn call(&mut self, words: &[&[u8]], purpose: Purpose) -> Result<&[u8], CommandError> {
+        let found = words.first().and_then(|name| names::table().lookup(name));
+        let Purpose::Run(protocol) = purpose else { return self.check(found, Args::new(words)) };
+        let spec = found.ok_or_else(|| CommandError::text("ERR Unknown command called from script"))?;
+        let words = names::translate(found, words);
         let args = Args::new(&words);
-        let called = self.run_from_script(key, (spec, args), protocol, rules);
-        if called.is_err() {
-            self.tally.rejected(spec);
+        if let Err(error) = self.admit(spec, args) {
+            self.server.tally.rejected(as_asked(spec, args));
+            return Err(error);
         }
-        called
-    }
-
-    fn run_from_script(
-        &mut self,
-        key: ClientKey,
-        (spec, args): (&'static CommandSpec, Args<'_>),
-        protocol: Protocol,
-        rules: Rules,
-    ) -> Result<Called, CommandError> {
-        let refuse = |text: &'static str| Err(CommandError::text(text));
-        if spec.check(args).is_err() {
-            return refuse("ERR Wrong number of args calling Redis command from script");
-        }
-        if !may_run_in_scripts(as_asked(spec, args)) {
-            return refuse("ERR This Redis command is not allowed from script");
-        }
-        self.permit(key, (as_asked(spec, args), args), Moment::Script)?;
-        let writes = spec.flags.intersects(Flags::WRITE.union(Flags::MAY_REPLICATE));
-        if writes && rules.reads_only {
-            return refuse("ERR Write commands are not allowed from read-only scripts.");
-        }
-        let Some(client) = self.clients.get_mut(key) else { return refuse("ERR the client is gone") };
+        let gone = || CommandError::text("ERR the client is gone");
+        let client = self.server.clients.get_mut(self.key).ok_or_else(gone)?;
+        let script = client.last_command;
         client.output.clear();
         client.protocol = protocol;
-        let Some(client) = self.clients.get(key) else { return refuse("ERR the client is gone") };
-        let script = client.last_command;
+        self.server.run_command(self.key, spec, args);
+        let client = self.server.clients.get_mut(self.key).ok_or_else(gone)?;
+        client.last_command = script;
+        Ok(&client.output)
+    }
+
+    fn has_written(&self) -> bool {
+        self.wrote
+    }
+
+    fn attend(&mut self, ran: Duration) -> Option<&'static str> {
+        self.server.tunables.longest_script.filter(|threshold| ran >= *threshold)?;
+        if !self.server.is_busy() {
+            self.server.begin_busy(self.key, Busy::new(self.request, self.is_function), ran);
+        }
+        asked_to_end().or_else(|| self.server.serve_while_busy(ran, self.wrote))
+    }
+}
+
+impl Run<'_> {
+    /// `redis.acl_check_cmd`: replies whether the client's user may run a command.
+    fn check(
+        &self,
+        spec: Option<&'static CommandSpec>,
+        args: Args<'_>,
+    ) -> Result<&'static [u8], CommandError> {
+        let Some(spec) = spec.map(|spec| as_asked(spec, args)) else {
+            return Err(CommandError::text("ERR Invalid command passed to server.acl_check_cmd()"));
+        };
+        let client = self.server.clients.get(self.key);
+        let may = client.is_some_and(|client| self.server.objection(client, spec, args).is_none());
+        Ok(if may { b"#t\r\n" } else { b"#f\r\n" })
+    }
+
+    /// Decides whether the script may run a command, and notes if the command writes.
+    fn admit(&mut self, spec: &'static CommandSpec, args: Args<'_>) -> CommandResult {
+        let refuse = |text: &'static str| Err(CommandError::text(text));
+        if spec.check(args).is_err() {
+            return refuse("ERR Wrong number of args calling command from script");
+        }
+        let (server, asked) = (&mut *self.server, as_asked(spec, args));
+        if !may_run_in_scripts(asked) && !(server.execution.scripting.may_inspect && inspects(asked)) {
+            return refuse("ERR This Valkey command is not allowed from script");
+        }
+        server.permit(self.key, (asked, args), Moment::Script)?;
+        let writes = spec.flags.intersects(Flags::WRITE.union(Flags::MAY_REPLICATE));
+        if writes && self.rules.reads_only {
+            return refuse("ERR Write commands are not allowed from read-only scripts.");
+        }
+        let Some(client) = server.clients.get(self.key) else { return refuse("ERR the client is gone") };
         // The script may use keys that it did not declare. They may be on another node, or about to move.
         let is_here =
-            matches!(self.check_route(client, spec.flags, std::iter::once((spec, args))), Verdict::Run);
-        if !is_here || self.shard.migrations().hold(client.db, spec, args) {
+            matches!(server.check_route(client, spec.flags, std::iter::once((spec, args))), Verdict::Run);
+        if !is_here || server.shard.migrations().hold(client.db, spec, args) {
             return refuse("ERR Script attempted to access a non local key in a cluster node");
         }
-        if spec.flags.contains(Flags::DENYOOM) && !rules.roomy {
-            return Err(out_of_memory());
+        // A script that has begun to write is not stopped halfway because of the node's state.
+        let changes = spec.flags.contains(Flags::WRITE);
+        if !(changes && self.changed) {
+            if spec.flags.contains(Flags::DENYOOM) && !self.rules.roomy {
+                return Err(out_of_memory());
+            }
+            match server.allow(spec.flags.difference(Flags::DENYOOM)) {
+                Err(error) if self.rules.allows_stale && error.to_string().starts_with("MASTERDOWN") => {
+                    return refuse("ERR Can not execute the command on a stale replica");
+                }
+                other => other?,
+            }
         }
-        let flags = spec.flags.difference(Flags::DENYOOM);
-        self.allow(flags)?;
-        self.run_command(key, spec, args);
-        let reply = self.clients.get_mut(key).map(|client| {
-            client.last_command = script;
-            std::mem::take(&mut client.output)
-        });
-        Ok(Called { reply: reply.unwrap_or_default(), wrote: writes })
+        self.wrote |= writes;
+        self.changed |= changes;
+        Ok(())
     }
+}
+
+/// Whether scripts may call a command after `DEBUG SET-DISABLE-DENY-SCRIPTS 1`.
+fn inspects(spec: &CommandSpec) -> bool {
+    spec.name == "debug"
+        || ["client|list", "client|info", "client|id", "client|getname"].contains(&spec.full_name)
 }

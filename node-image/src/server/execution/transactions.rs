@@ -175,12 +175,15 @@ impl Server {
             }
             return Verdict::Run;
         };
-        if spec.flags.contains(Flags::NO_MULTI) {
-            return Verdict::Refuse(CommandError::text("ERR Command not allowed inside a transaction"));
+        if spec.flags.contains(Flags::NO_MULTI) || matches!(spec.full_name, "multi" | "watch") {
+            let name = spec.full_name;
+            return Verdict::Refuse(CommandError::text(format!(
+                "ERR Command '{name}' not allowed inside a transaction"
+            )));
         }
         match spec.name {
             "exec" => self.check_exec(client, open),
-            "discard" | "multi" | "watch" | "quit" | "reset" => Verdict::Run,
+            "discard" | "quit" | "reset" => Verdict::Run,
             // Only a master checks the memory. A command that makes the node a replica must not be refused.
             _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(out_of_memory()),
             _ => Verdict::Queue,
@@ -238,11 +241,7 @@ impl Server {
 
     pub(crate) fn multi(&mut self, key: ClientKey) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        let session = client.session.get_or_insert_default();
-        if session.transaction.is_some() {
-            return Err(CommandError::text("ERR MULTI calls can not be nested"));
-        }
-        session.transaction = Some(Transaction::new());
+        client.session.get_or_insert_default().transaction = Some(Transaction::new());
         self.reply(key).ok();
         Ok(())
     }
@@ -312,9 +311,6 @@ impl Server {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let at = At { db: client.db, now: self.clock.unix_ms };
         let session = client.session.get_or_insert_default();
-        if session.transaction.is_some() {
-            return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
-        }
         for name in names {
             let bytes = name.len() + ARGUMENT_OVERHEAD;
             if session.watched_bytes.saturating_add(bytes) > self.tunables.query_buffer {

@@ -60,13 +60,17 @@ impl Server {
         while let Some(mut haul) = self.io_threads.next_haul() {
             let mut late = false;
             while !late && let Some(part) = haul.parts.pop_front() {
+                // Stored input may run at once, and no group is half gathered while a request runs.
+                if self.clients.get(part.key).is_some_and(|client| !client.input.is_empty()) {
+                    self.execute_group(&mut haul.buffer, &mut group);
+                }
                 self.on_part(part, &haul.buffer, &mut group);
                 if group.len() >= most {
-                    self.execute_group(&haul.buffer, &mut group);
+                    self.execute_group(&mut haul.buffer, &mut group);
                     late = began.is_some_and(|began| began.elapsed() > SLICE);
                 }
             }
-            self.execute_group(&haul.buffer, &mut group);
+            self.execute_group(&mut haul.buffer, &mut group);
             self.io_threads.put_back(haul);
             if late {
                 break; // the others are the first in the next tick

@@ -1,0 +1,83 @@
+//! A script that is ready to run, and what it needs from the one who runs it.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::machine::{Machine, Program};
+use super::{Call, Given, Purpose, ScriptFlags, Terms};
+use crate::command::{CommandError, CommandResult};
+
+/// The one for whom a script runs.
+pub(crate) trait Host {
+    /// Runs or checks a command, and returns its reply.
+    fn call(&mut self, words: &[&[u8]], purpose: Purpose) -> Result<&[u8], CommandError>;
+
+    /// Whether a command of the script may have changed data.
+    fn has_written(&self) -> bool;
+
+    /// Called every few thousand instructions of a script that has run for this time. Returns why the script must be
+    /// stopped, if it must be.
+    fn attend(&mut self, ran: Duration) -> Option<&'static str>;
+}
+
+/// A script or a function that can run. It does not borrow the scripts or libraries that it came from.
+#[derive(Debug)]
+pub(crate) struct Ready {
+    pub(super) machine: Rc<Machine>,
+    pub(super) program: Program,
+    /// The flags that the script declares, if any.
+    pub flags: Option<ScriptFlags>,
+    /// Whether it is a function of a library.
+    pub is_function: bool,
+}
+
+impl Ready {
+    /// Runs the script, and writes its reply to `out`, which is empty.
+    ///
+    /// # Errors
+    /// If the script raised an error, or was stopped.
+    pub(crate) fn run(
+        &self,
+        given: Given<'_>,
+        terms: Terms,
+        host: &mut dyn Host,
+        out: &mut Vec<u8>,
+    ) -> CommandResult {
+        self.machine.run((self.program, self.is_function), given, terms, host, out)
+    }
+
+    /// Runs the script with a function as its host, and returns its reply.
+    pub(super) fn run_by(
+        &self,
+        given: Given<'_>,
+        terms: Terms,
+        call: &mut Call<'_>,
+    ) -> Result<Vec<u8>, CommandError> {
+        let mut out = Vec::new();
+        self.run(given, terms, &mut Plain { call, reply: Vec::new(), wrote: false }, &mut out).map(|()| out)
+    }
+}
+
+/// A host that only runs commands.
+struct Plain<'a, 'b> {
+    call: &'a mut Call<'b>,
+    reply: Vec<u8>,
+    wrote: bool,
+}
+
+impl Host for Plain<'_, '_> {
+    fn call(&mut self, words: &[&[u8]], purpose: Purpose) -> Result<&[u8], CommandError> {
+        let called = (self.call)(words, purpose)?;
+        self.wrote |= called.wrote;
+        self.reply = called.reply;
+        Ok(&self.reply)
+    }
+
+    fn has_written(&self) -> bool {
+        self.wrote
+    }
+
+    fn attend(&mut self, _: Duration) -> Option<&'static str> {
+        None
+    }
+}

@@ -1,0 +1,309 @@
+//! Serves other clients while a script runs for longer than `busy-reply-threshold`. Most commands get the error `BUSY`.
+//!
+//! Architecture invariant: meanwhile nothing reads or changes data, feeds a replica or writes a file. A client whose
+//! output could show what the script has done is neither read from nor written to. The operator and other nodes get no
+//! answer, so that they replace a master that stands still.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use mio::Events;
+
+use crate::command::{Args, CommandError, CommandResult, as_asked};
+use crate::resp::Reply;
+use crate::server::gate::admission::Verdict;
+use crate::server::process::service;
+use crate::server::{Blocked, Client, ClientKey, Entrance, Event, Kind, Server};
+use crate::{names, notice, warning};
+
+/// How long a script runs between two turns of the other clients.
+const TURN: Duration = Duration::from_millis(1);
+
+/// The commands that run although a script is running.
+const ALLOWED: [&str; 22] = [
+    "auth",
+    "client|caching",
+    "client|capa",
+    "client|getname",
+    "client|getredir",
+    "client|id",
+    "client|no-evict",
+    "client|no-touch",
+    "client|reply",
+    "client|setinfo",
+    "client|setname",
+    "discard",
+    "function|kill",
+    "function|stats",
+    "hello",
+    "multi",
+    "quit",
+    "reset",
+    "script|kill",
+    "select",
+    "unwatch",
+    "watch",
+];
+
+/// What the server keeps for scripts that run long.
+#[derive(Default)]
+pub(super) struct Interlude {
+    busy: Option<Box<Busy>>,
+    /// The events that came during such a script, and wait for the event loop.
+    events: VecDeque<Event>,
+    /// The offset of the stream at the end of the last tick. The append-only file has all before it.
+    flushed: u64,
+}
+
+/// Requests that were read together with those that are running. A script that runs long gives them back to their
+/// clients, so that these can be answered meanwhile.
+#[derive(Default)]
+pub(in crate::server) struct Behind {
+    pub buffer: Option<Rc<Vec<u8>>>,
+    /// The clients, the next one last, and their parts of the buffer.
+    pub parts: Vec<(ClientKey, Range<usize>)>,
+}
+
+/// A script that has run for longer than the threshold.
+#[derive(Debug, Default)]
+pub(super) struct Busy {
+    request: Vec<Box<[u8]>>,
+    is_function: bool,
+    has_written: bool,
+    /// How long the script had run at the last turn of the other clients.
+    ran: Duration,
+    /// Why the script is to stop.
+    stop: Option<&'static str>,
+    /// The clients that wait until the script ends, each with what it was waiting for before.
+    aside: Vec<(ClientKey, Option<Blocked>)>,
+    /// How many errors other clients have got.
+    errors: u64,
+}
+
+impl Busy {
+    pub(super) fn new(request: Args<'_>, is_function: bool) -> Self {
+        let shown = if is_function { request.all() } else { &[] };
+        Self { request: shown.iter().map(|word| (*word).into()).collect(), is_function, ..Self::default() }
+    }
+
+    fn error(&self) -> CommandError {
+        let kind = if self.is_function { "FUNCTION" } else { "SCRIPT" };
+        CommandError::text(format!(
+            "BUSY Valkey is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE."
+        ))
+    }
+
+    fn describe(&self, reply: &mut Reply<'_>) {
+        reply.map(3);
+        reply.bulk(b"name");
+        reply.bulk_or_nil(self.request.get(1).map(AsRef::as_ref));
+        reply.bulk(b"command");
+        reply.array(self.request.len());
+        self.request.iter().for_each(|word| reply.bulk(word));
+        reply.bulk(b"duration_ms");
+        reply.integer(i64::try_from(self.ran.as_millis()).unwrap_or(i64::MAX));
+    }
+}
+
+impl Server {
+    /// Whether a script has run for longer than the threshold, and has not ended.
+    #[inline]
+    pub(in crate::server) fn is_busy(&self) -> bool {
+        self.execution.interlude.busy.is_some()
+    }
+
+    /// Called when the append-only file has got all of the stream.
+    #[inline]
+    pub(in crate::server) fn note_flushed(&mut self) {
+        self.execution.interlude.flushed = self.log.offset();
+    }
+
+    /// The next message of another thread.
+    #[inline]
+    pub(in crate::server) fn next_event(&mut self) -> Option<Event> {
+        self.execution.interlude.events.pop_front().or_else(|| self.events.try_recv().ok())
+    }
+
+    /// Whether a client must wait until the script ends.
+    fn must_wait(&self, client: &Client) -> bool {
+        let carries_data = matches!(client.kind, Kind::Parent | Kind::Import | Kind::Export);
+        // Replies of this tick leave only after the file has been written, and the lease has been checked.
+        let is_new = client.write_offset.max(client.read_offset) > self.execution.interlude.flushed;
+        let is_unsafe = self.routing.config().is_some() || (is_new && self.log.file().is_open());
+        carries_data
+            || client.is_subscriber()
+            || client.monitors()
+            || (is_unsafe && client.queued && client.pending() > 0)
+    }
+
+    /// Prepares for serving others in the middle of a request of the client `key`.
+    #[cold]
+    pub(super) fn begin_busy(&mut self, key: ClientKey, mut busy: Busy, ran: Duration) {
+        let kind = if busy.is_function { "FUNCTION" } else { "SCRIPT" };
+        warning!(
+            "Slow script detected: still in execution after {} milliseconds. You can try killing the script using the \
+             {kind} KILL command.",
+            ran.as_millis()
+        );
+        self.interrupt_requests();
+        let waits = |(other, client): &(ClientKey, &Client)| *other == key || self.must_wait(client);
+        busy.aside = self.clients.iter().filter(waits).map(|(key, client)| (key, client.blocked)).collect();
+        // The lists are made again without these clients, and with those that the interrupted tick had taken.
+        self.clients.take_queue();
+        self.clients.ready.clear();
+        let mut aside = busy.aside.iter().map(|(key, _)| *key).peekable();
+        for key in self.clients.keys_where(|_| true) {
+            let Some(client) = self.clients.get_mut(key) else { continue };
+            if aside.next_if_eq(&key).is_some() {
+                // A client that seems to be in a list is not added to it.
+                (client.woken, client.queued) = (true, true);
+                client.blocked.get_or_insert(Blocked::Pause);
+                continue;
+            }
+            let (woken, queued) = (std::mem::take(&mut client.woken), std::mem::take(&mut client.queued));
+            if woken {
+                self.clients.wake(key);
+            }
+            if queued {
+                self.clients.queue_write(key);
+            }
+        }
+        self.execution.interlude.busy = Some(Box::new(busy));
+    }
+
+    /// Called when the script has ended. Returns how many errors other clients have got meanwhile.
+    #[cold]
+    pub(super) fn end_busy(&mut self) -> u64 {
+        let Some(busy) = self.execution.interlude.busy.take() else { return 0 };
+        self.resume_requests();
+        for (key, blocked) in busy.aside {
+            let Some(client) = self.clients.get_mut(key) else { continue };
+            (client.woken, client.queued) = (false, false);
+            if blocked.is_none() {
+                client.blocked = None;
+            }
+            self.clients.wake(key);
+            self.clients.queue_write(key);
+        }
+        for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Pause)) {
+            self.unblock(key);
+        }
+        busy.errors
+    }
+
+    /// Gives the other clients a turn, if it is time for one. Returns why the script must be stopped, if it must be.
+    #[cold]
+    pub(super) fn serve_while_busy(&mut self, ran: Duration, has_written: bool) -> Option<&'static str> {
+        let busy = self.execution.interlude.busy.as_mut().filter(|busy| ran >= busy.ran + TURN)?;
+        (busy.ran, busy.has_written) = (ran, has_written);
+        let errors = self.tally.total_errors();
+        if self.routing.config().is_none() {
+            self.shared.beat();
+        }
+        let mut ready = Events::with_capacity(64);
+        if self.poll.poll(&mut ready, Some(Duration::ZERO)).is_ok() {
+            ready.iter().for_each(|event| self.on_ready(event));
+        }
+        while let Ok(event) = self.events.try_recv() {
+            match event {
+                Event::Arrived(stream, peer) => {
+                    self.greet(mio::net::TcpStream::from_std(stream), peer, Entrance::MAIN, false);
+                }
+                Event::Greeted(newcomer) => self.welcome(*newcomer),
+                other => self.execution.interlude.events.push_back(other),
+            }
+        }
+        if self.connections.accepting() {
+            self.accept();
+        }
+        self.execute_hauls();
+        self.read_clients();
+        self.write_clients();
+        self.io_threads.deliver();
+        let busy = self.execution.interlude.busy.as_mut()?;
+        busy.errors += self.tally.total_errors().saturating_sub(errors);
+        busy.stop
+    }
+
+    /// Runs, refuses or holds a request that has come while a script is running. Returns false if it is held, and
+    /// `None` if there is no such command.
+    #[cold]
+    pub(super) fn dispatch_while_busy(&mut self, key: ClientKey, request: Args<'_>) -> Option<bool> {
+        let (client, busy) = (self.clients.get(key)?, self.execution.interlude.busy.as_ref()?);
+        let spec = client.table().lookup(request.at(0))?;
+        let is_node = client.sentinel || client.user.is_peer() || matches!(client.kind, Kind::Replica(_));
+        let (error, words) = (busy.error(), names::translate(Some(spec), request.all()));
+        let args = Args::new(&words);
+        let spec = as_asked(spec, args);
+        let ends = spec.name == "shutdown" && (1..args.len()).any(|index| args.is(index, "nosave"));
+        let verdict = match self.check(key, spec, args) {
+            _ if is_node || spec.name == "replconf" => Verdict::Hold,
+            refused @ Verdict::Refuse(_) => refused,
+            Verdict::Run if ends => self.end_while_busy(),
+            verdict if ALLOWED.contains(&spec.full_name) => verdict,
+            _ => Verdict::Refuse(error),
+        };
+        Some(self.carry_out(key, spec, args, verdict))
+    }
+
+    /// `SHUTDOWN NOSAVE`. If the script has written, the process ends at once, so that no file and no replica gets a
+    /// part of its writes. Otherwise the script is stopped, and the process ends after this tick.
+    fn end_while_busy(&mut self) -> Verdict {
+        if let Some(busy) = self.execution.interlude.busy.as_mut().filter(|busy| !busy.has_written) {
+            busy.stop = Some("the script ran for too long, and was stopped since the process is to end");
+            notice!("User requested shutdown...");
+            self.end_now();
+            return Verdict::Hold;
+        }
+        notice!("User requested shutdown: the writes of the running script are dropped");
+        service::end(&self.config.settings);
+        notice!("kv-node is now ready to exit, bye bye...");
+        crate::log::flush();
+        std::process::exit(0)
+    }
+
+    /// `SCRIPT KILL`, or with `function` `FUNCTION KILL`.
+    ///
+    /// # Errors
+    /// If no such script runs, or if it has written.
+    pub(crate) fn kill_script(&mut self, key: ClientKey, function: bool) -> CommandResult {
+        let Some(busy) = &mut self.execution.interlude.busy else {
+            return Err(CommandError::text("NOTBUSY No scripts in execution right now."));
+        };
+        if busy.has_written {
+            return Err(CommandError::text(
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
+                 the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
+            ));
+        }
+        if busy.is_function != function {
+            return Err(busy.error());
+        }
+        let why = match function {
+            true => "Script killed by user with FUNCTION KILL.",
+            false => "Script killed by user with SCRIPT KILL.",
+        };
+        notice!("{why}");
+        busy.stop = Some(why);
+        self.reply(key).ok();
+        Ok(())
+    }
+
+    /// The running function as `FUNCTION STATS` shows it, in the protocol of the client.
+    ///
+    /// # Errors
+    /// If a script of `EVAL` is running.
+    pub(crate) fn running_function(&self, key: ClientKey) -> Result<Vec<u8>, CommandError> {
+        let mut out = Vec::new();
+        let mut reply =
+            Reply::new(&mut out, self.clients.get(key).map(|client| client.protocol).unwrap_or_default());
+        match &self.execution.interlude.busy {
+            None => reply.nil(),
+            Some(busy) if busy.is_function => busy.describe(&mut reply),
+            Some(busy) => return Err(busy.error()),
+        }
+        Ok(out)
+    }
+}
