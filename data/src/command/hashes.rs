@@ -114,13 +114,14 @@ fn hvals(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn hdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), args.from(2).iter().copied());
+    // A field that has expired is deleted like any other, but was not there for the client.
+    let expired = ctx.keyspace.due(ctx.at(), args.at(1), args.from(2).iter().copied()).len();
     let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
         args.from(2).iter().filter(|field| hash.remove(field)).count()
     })?;
     let removed = removed.unwrap_or(0);
     ctx.effects.changed(removed);
-    ctx.reply.count(removed);
+    ctx.reply.count(removed.saturating_sub(expired));
     Ok(())
 }
 

@@ -313,24 +313,16 @@ fn bzpopmax(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn zmpop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    pop_first(ctx, args, 1).map(drop)
+    pop_first(ctx, args, false)
 }
 
 fn bzmpop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let timeout_ms = timeout_ms(args, 1)?;
-    if let Some(keys) = pop_first(ctx, args, 2)? {
-        ctx.wait(keys, ZSET, timeout_ms);
-    }
-    Ok(())
+    pop_first(ctx, args, true)
 }
 
-/// Pops from the first existing sorted set, like ZMPOP. The number of keys is at `count_at`. If no sorted set exists,
-/// returns the keys.
-fn pop_first<'a>(
-    ctx: &mut Ctx<'_>,
-    args: Args<'a>,
-    count_at: usize,
-) -> Result<Option<&'a [&'a [u8]]>, CommandError> {
+/// Pops from the first existing sorted set, like ZMPOP. With `waits` the first argument is a timeout.
+fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
+    let count_at = 1 + usize::from(waits);
     let count = counted(args, count_at, "numkeys should be greater than 0")?;
     let (keys, index) = numbered_keys(args, count_at, count)?;
     let max = args.is(index, "MAX");
@@ -338,6 +330,7 @@ fn pop_first<'a>(
         return Err(CommandError::Syntax);
     }
     let count = pop_count(args, index + 1)?;
+    let timeout_ms = waits.then(|| timeout_ms(args, 1)).transpose()?;
     for key in keys {
         let Some(popped) = take(ctx, key, max, count)? else { continue };
         let command: &[u8] = if max { b"ZPOPMAX" } else { b"ZPOPMIN" };
@@ -345,10 +338,13 @@ fn pop_first<'a>(
         ctx.reply.array(2);
         ctx.reply.bulk(key);
         reply_pairs(ctx, &popped, true);
-        return Ok(None);
+        return Ok(());
     }
     ctx.reply.nil_array();
-    Ok(Some(keys))
+    if let Some(timeout_ms) = timeout_ms {
+        ctx.wait(keys, ZSET, timeout_ms);
+    }
+    Ok(())
 }
 
 fn zrandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

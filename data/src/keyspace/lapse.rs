@@ -69,21 +69,14 @@ impl Keyspace {
     /// Removes those of these fields that have expired. A command calls this before it writes them.
     #[inline]
     pub fn lapse_if_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) {
-        if self.expiring_hashes(at.db) > 0 {
-            self.lapse(at, key, self.due(at, key, fields));
-        }
+        self.lapse(at, key, self.due(at, key, fields));
     }
 
     /// Records that a command is about to overwrite these fields, and returns how many of them have expired. The
     /// command must be replicated in a form that does not depend on their old values or times.
     #[inline]
     pub fn overwrite_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) -> usize {
-        if self.expiring_hashes(at.db) == 0 {
-            return 0;
-        }
-        let mut fields = self.due(at, key, fields);
-        fields.sort_unstable();
-        fields.dedup();
+        let fields = self.due(at, key, fields);
         let count = fields.len();
         if count > 0 {
             self.lapsed.push(Lapsed {
@@ -97,18 +90,26 @@ impl Keyspace {
         count
     }
 
-    /// Those of these fields that have expired.
-    fn due<'f>(&self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) -> Vec<Box<[u8]>> {
-        match self.peek_as::<Hash>(at, key) {
-            Ok(Some(hash))
-                if self.expiry != ExpiryMode::Ignore && Unexpired::new(hash, at.now).hides_any() =>
-            {
-                let is_due =
-                    |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
-                fields.filter(is_due).map(Box::from).collect()
-            }
-            _ => Vec::new(),
+    /// Those of these fields that have expired, each once.
+    #[inline]
+    pub(crate) fn due<'f>(
+        &self,
+        at: At,
+        key: &[u8],
+        fields: impl Iterator<Item = &'f [u8]>,
+    ) -> Vec<Box<[u8]>> {
+        if self.expiring_hashes(at.db) == 0 || self.expiry == ExpiryMode::Ignore {
+            return Vec::new();
         }
+        let hash = self.peek_as::<Hash>(at, key).ok().flatten();
+        let Some(hash) = hash.filter(|hash| Unexpired::new(hash, at.now).hides_any()) else {
+            return Vec::new();
+        };
+        let is_due = |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
+        let mut due: Vec<Box<[u8]>> = fields.filter(is_due).map(Box::from).collect();
+        due.sort_unstable();
+        due.dedup();
+        due
     }
 
     /// Removes these fields as expired, whatever their times are.
