@@ -116,6 +116,7 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
 /// If the payload is damaged, or its value has a type that is not supported.
 pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
     let (mut value, version) = unseal(payload)?;
+    let version = value.first().map_or(version, |&kind| true_version(kind, version));
     let mut source = Source::new(&mut value);
     let read = read(&mut source, version);
     source.settle();
@@ -132,6 +133,18 @@ pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
             Err(PayloadError::UnknownType(kind))
         }
         Err(_) => Err(PayloadError::Data),
+    }
+}
+
+/// The version that a value of this type comes from. RedisShake labels each value of a snapshot with version 6, but before
+/// version 12 no server had hashes whose fields expire, so their type tells the dialect.
+fn true_version(kind: u8, label: u16) -> u16 {
+    let first_of = |dialect: Dialect| dialect.with_expiring_fields().0;
+    match kind {
+        _ if label >= first_of(Dialect::Redis) => label,
+        kind::HASH_2 => first_of(Dialect::Valkey),
+        kind::HASH_METADATA | kind::HASH_LISTPACK_EX => first_of(Dialect::Redis),
+        _ => label,
     }
 }
 
@@ -201,6 +214,17 @@ mod tests {
             value_of(&sealed(b"\x1c\x00", 14)).unwrap_err(),
             PayloadError::Unsupported("an array of Redis")
         );
+    }
+
+    #[test]
+    fn times_of_fields_are_read_under_an_older_version_and_are_not_common() {
+        let mut hash = Hash::default();
+        hash.set_expiring(b"f", b"v", 4_102_444_800_000);
+        for dialect in [Dialect::Redis, Dialect::Valkey] {
+            let payload = dump_in(dialect, ValueRef::Hash(&hash));
+            let restored = restore(&sealed(unseal(&payload).unwrap().0, 6)).unwrap();
+            assert!(!restored.is_common);
+        }
     }
 
     #[test]

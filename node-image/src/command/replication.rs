@@ -186,7 +186,10 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 }
                 text.clone_into(&mut feed.address);
             }
-            b"capa" => feed.eof_capable |= args.is(index + 1, "eof"),
+            b"capa" => {
+                feed.eof_capable |= args.is(index + 1, "eof");
+                feed.is_server |= args.is(index + 1, "psync2");
+            }
             b"rdb-only" => feed.snapshot_only = args.integer(index + 1)? == 1,
             // A snapshot without data is not a base for the stream, so the stream does not follow.
             b"rdb-filter-only" if args.is(index + 1, "functions") => {

@@ -66,6 +66,8 @@ pub struct Feed {
     pub eof_capable: bool,
     /// The dialect of snapshots that the replica reads. Only Valkey says its version (`REPLCONF version`).
     pub dialect: Dialect,
+    /// The replica has said `REPLCONF capa psync2`, as servers do. Tools that fetch a snapshot do not.
+    pub is_server: bool,
     /// The replica wants a snapshot, but no stream.
     pub snapshot_only: bool,
     /// The replica wants only the libraries of functions.
@@ -79,6 +81,12 @@ pub struct Feed {
 }
 
 impl Feed {
+    /// The dialect of this replica's snapshot. A tool does not say who will read it, so it gets the dialect of files.
+    #[must_use]
+    pub fn snapshot_dialect(&self, of_files: Dialect) -> Dialect {
+        if self.is_server || self.dialect == Dialect::Valkey { self.dialect } else { of_files }
+    }
+
     /// A replica that has just begun its handshake.
     #[must_use]
     pub fn new(now: Instant) -> Self {
@@ -94,6 +102,7 @@ impl Feed {
             node: None,
             eof_capable: false,
             dialect: Dialect::Redis,
+            is_server: false,
             snapshot_only: false,
             libraries_only: false,
             stream_only: false,

@@ -136,6 +136,18 @@ fn times_survive_snapshots_files_and_payloads_in_both_dialects() {
 }
 
 #[test]
+fn a_tool_gets_the_dialect_of_files_and_a_server_its_own() {
+    let node = Process::node(&["--kv-rdb-dialect", "valkey", "--repl-diskless-sync", "no"]);
+    expect(&node, "HSETEX h EX 1000 FIELDS 1 a 1 -> :1");
+    for (says, begins) in [("listening-port 0", b"VALKEY080"), ("capa psync2", b"REDIS0012")] {
+        let mut wire = Wire::connect(&node);
+        assert_eq!(wire.run(&format!("REPLCONF {says}")), "+OK");
+        wire.send(&["SYNC"]);
+        assert!(wire.read_snapshot().starts_with(begins), "{says}");
+    }
+}
+
+#[test]
 fn times_move_with_their_slot() {
     let mut pair = Pair::new();
     fill(&pair.nodes[0]);

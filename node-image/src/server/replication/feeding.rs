@@ -256,8 +256,8 @@ impl Server {
             if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
                 && let FeedState::WaitingForSnapshot { since: this } = feed.state
                 && self.may_copy_to(feed, this)
-                && (*dialect.get_or_insert(feed.dialect) == feed.dialect
-                    || !self.keyspace.has_expiring_fields())
+                && let read = feed.snapshot_dialect(self.tunables.dialect)
+                && (*dialect.get_or_insert(read) == read || !self.keyspace.has_expiring_fields())
             {
                 sinks.push(key);
                 since = Some(since.map_or(this, |since: Instant| since.min(this)));
