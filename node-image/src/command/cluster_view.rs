@@ -150,11 +150,12 @@ pub(super) fn info(server: &mut Server, key: ClientKey) {
     // assigned.
     let complete = assigned == usize::from(SLOT_COUNT) || !server.tunables.full_coverage;
     let ok = complete && size > 0 && server.can_serve();
+    // The state comes first, because some clients look only at the beginning.
     let text = format!(
-        "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{}\r\n\
+        "cluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{}\r\n\
          cluster_slots_pfail:{suspected}\r\ncluster_slots_fail:{lost}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n\
          cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{mine}\r\ncluster_stats_messages_sent:0\r\n\
-         cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
+         cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\ncluster_enabled:1\r\n",
         if ok { "ok" } else { "fail" },
         assigned - lost - suspected,
         nodes.len().max(1),

@@ -40,7 +40,7 @@ fn a_shard_whose_master_is_down_keeps_its_slots_and_its_place() {
     let (port, id) = (pair.nodes[1].port, pair.nodes[1].report().id);
     assert!(slots.contains(&format!(":8192 :16383 *[\"127.0.0.1\" :{port} \"{id}\" *[]]")), "{slots}");
     let info = client.run("CLUSTER INFO");
-    assert!(info.contains("cluster_state:ok") && info.contains("cluster_slots_fail:8192"), "{info}");
+    assert!(info.starts_with("\"cluster_state:ok") && info.contains("cluster_slots_fail:8192"), "{info}");
     assert_eq!(client.run("SET b 1"), "+OK", "slot 3300 is served");
     assert_eq!(client.run("SET a 1"), format!("-MOVED 15495 127.0.0.1:{port}"));
     assert!(client.run("CLUSTER NODES").contains("master,fail"));
