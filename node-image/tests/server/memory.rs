@@ -154,3 +154,13 @@ fn memory_that_was_freed_goes_back_to_the_system() {
     }
     until("most of it is given back", || node.resident() < empty + 100 * MB);
 }
+
+#[test]
+fn memory_stats_has_the_ratios_that_libraries_parse() {
+    let node = Process::node(&[]);
+    let stats = Wire::connect(&node).run("MEMORY STATS");
+    for name in ["allocator-fragmentation", "allocator-rss", "rss-overhead"] {
+        let has = |unit| stats.contains(&format!("{name}.{unit}"));
+        assert!(has("ratio") && has("bytes"), "{stats}");
+    }
+}

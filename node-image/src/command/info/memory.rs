@@ -80,6 +80,16 @@ impl Memory {
         ratio(self.resident, self.used)
     }
 
+    /// What the allocator holds, as a multiple of what is used.
+    pub(crate) fn allocator_fragmentation(&self) -> f64 {
+        ratio(self.allocated, self.used)
+    }
+
+    /// What the process holds, as a multiple of what the allocator holds.
+    pub(crate) fn resident_overhead(&self) -> f64 {
+        ratio(self.resident, self.allocated)
+    }
+
     /// The share of data in the used memory, in percent.
     pub(crate) fn data_percent(&self) -> f64 {
         ratio(self.data, self.used) * 100.0
@@ -130,11 +140,11 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "maxmemory:{}", server.tunables.maxmemory);
     line!(text, "maxmemory_human:{}", human(server.tunables.maxmemory));
     line!(text, "maxmemory_policy:{}", server.config.settings.text("maxmemory-policy"));
-    line!(text, "allocator_frag_ratio:{:.2}", ratio(allocated, used));
+    line!(text, "allocator_frag_ratio:{:.2}", memory.allocator_fragmentation());
     line!(text, "allocator_frag_bytes:{}", difference(allocated, used));
     line!(text, "allocator_rss_ratio:1.00");
     line!(text, "allocator_rss_bytes:0");
-    line!(text, "rss_overhead_ratio:{:.2}", ratio(resident, allocated));
+    line!(text, "rss_overhead_ratio:{:.2}", memory.resident_overhead());
     line!(text, "rss_overhead_bytes:{}", difference(resident, allocated));
     line!(text, "mem_fragmentation_ratio:{:.2}", memory.fragmentation());
     line!(text, "mem_fragmentation_bytes:{}", difference(resident, used));

@@ -72,11 +72,18 @@ fn stats(server: &mut Server, key: ClientKey) {
         ("allocator.allocated", memory.used),
         ("allocator.active", memory.allocated),
         ("allocator.resident", memory.allocated),
+        ("allocator.muzzy", 0),
+        ("allocator-fragmentation.bytes", memory.allocated.saturating_sub(memory.used)),
+        ("allocator-rss.bytes", 0),
+        ("rss-overhead.bytes", memory.resident.saturating_sub(memory.allocated)),
         ("fragmentation.bytes", memory.resident.saturating_sub(memory.used)),
     ];
     let shares = [
         ("dataset.percentage", memory.data_percent()),
         ("peak.percentage", memory.peak_percent()),
+        ("allocator-fragmentation.ratio", memory.allocator_fragmentation()),
+        ("allocator-rss.ratio", 1.0),
+        ("rss-overhead.ratio", memory.resident_overhead()),
         ("fragmentation", memory.fragmentation()),
     ];
     let mut reply = server.reply(key);
