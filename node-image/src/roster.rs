@@ -12,7 +12,6 @@ mod offers;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
 
 use kv_core::host::is_host;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
@@ -63,6 +62,10 @@ pub struct Card {
     /// What the node has done about slots that other masters give to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Answer>,
+    /// Whether the node has ever answered an offer. A node of an earlier release passes cards on without the answers,
+    /// and without this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_answered: bool,
     /// What only clients are told.
     #[serde(default, skip_serializing_if = "ForClients::is_empty")]
     pub clients: ForClients,
@@ -79,9 +82,9 @@ pub struct Card {
 #[serde(rename_all = "camelCase", default)]
 pub struct ForClients {
     /// The address for clients that come by IPv4.
-    pub ipv4: Option<Ipv4Addr>,
+    pub ipv4: Option<String>,
     /// The address for clients that come by IPv6.
-    pub ipv6: Option<Ipv6Addr>,
+    pub ipv6: Option<String>,
     /// The port.
     pub port: Option<u16>,
     /// The availability zone. Empty if there is none.
@@ -107,7 +110,8 @@ pub enum Open {
 impl Card {
     /// Whether the hosts are valid. They may be empty, but must otherwise be an address or a host name.
     fn has_hosts(&self) -> bool {
-        [&self.ip, &self.hostname].into_iter().all(|host| host.is_empty() || is_host(host))
+        let for_clients = self.clients.ipv4.iter().chain(&self.clients.ipv6);
+        [&self.ip, &self.hostname].into_iter().chain(for_clients).all(|host| host.is_empty() || is_host(host))
     }
 }
 
@@ -342,8 +346,9 @@ impl Roster {
         let mut nodes = Vec::new();
         for (id, card) in cards.iter().filter(|(id, _)| **id != self.me) {
             let Some(known) = self.cards.get(id).filter(|known| *known < card) else { continue };
-            let is_new =
-                |(node, until): &(&NodeId, &u64)| **until > now_ms && known.forgets.get(*node) != Some(*until);
+            let is_new = |(node, until): &(&NodeId, &u64)| {
+                **until > now_ms && known.forgets.get(*node) != Some(*until)
+            };
             nodes.extend(card.forgets.iter().filter(is_new).map(|(node, _)| *node));
         }
         nodes

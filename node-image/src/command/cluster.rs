@@ -142,7 +142,7 @@ fn failover(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
 }
 
 /// The shard that a node belongs to, if that is known.
-pub(super) fn shard_of(server: &Server, node: NodeId) -> Option<&ShardConfig> {
+fn shard_of(server: &Server, node: NodeId) -> Option<&ShardConfig> {
     server.routing.shards().find(|config| config.member(node).is_some())
 }
 

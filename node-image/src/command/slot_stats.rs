@@ -1,12 +1,12 @@
-//! CLUSTER SLOT-STATS: for each slot of this node, the number of keys, and how many commands use them.
+//! CLUSTER SLOT-STATS: for each slot of this node, the number of keys, how many commands use them, and what these cost.
 //!
-//! Source: "CLUSTER SLOT-STATS" of Valkey 8. Its other metrics do not exist here, and `commands-per-minute` is our own.
+//! Source: "CLUSTER SLOT-STATS" of Valkey 8. `commands-per-minute` is our own.
 
 use std::cmp::Reverse;
 
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot};
 
-use super::cluster::{shard_of, slot_argument};
+use super::cluster::slot_argument;
 use super::{Args, CommandError, CommandResult};
 use crate::server::{ClientKey, Server};
 
@@ -14,17 +14,36 @@ use crate::server::{ClientKey, Server};
 #[derive(Debug)]
 enum Filter {
     Range(Slot, Slot),
-    Order { by: Metric, most: usize, ascending: bool },
+    Order { by: Measure, most: usize, ascending: bool },
 }
 
-/// The number by which slots are sorted.
-#[derive(Clone, Copy, Debug)]
-enum Metric {
-    Keys,
-    Commands,
-}
+/// Finds a number of a slot.
+type Measure = fn(&Server, Slot) -> u64;
 
-fn parse(args: Args<'_>) -> Result<Filter, CommandError> {
+/// The name of a number, how it is found, and whether it needs `cluster-slot-stats-enabled`.
+type Metric = (&'static str, Measure, bool);
+
+const METRICS: &[Metric] = &[
+    ("key-count", |server, slot| server.keyspace.slot_len(0, slot) as u64, false),
+    (
+        "cpu-usec",
+        |server, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.nanos / 1000),
+        true,
+    ),
+    (
+        "network-bytes-in",
+        |server, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_in),
+        true,
+    ),
+    (
+        "network-bytes-out",
+        |server, slot| server.slot_costs().get(usize::from(slot)).map_or(0, |it| it.bytes_out),
+        true,
+    ),
+    ("commands-per-minute", Server::commands_per_minute, false),
+];
+
+fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
     if args.is(2, "SLOTSRANGE") && args.len() == 5 {
         let (first, last) = (slot_argument(args, 3)?, slot_argument(args, 4)?);
         if first > last {
@@ -37,11 +56,8 @@ fn parse(args: Args<'_>) -> Result<Filter, CommandError> {
     if !args.is(2, "ORDERBY") {
         return Err(CommandError::Syntax);
     }
-    let by = match () {
-        () if args.is(3, "KEY-COUNT") => Metric::Keys,
-        () if args.is(3, "COMMANDS-PER-MINUTE") => Metric::Commands,
-        () => return Err(CommandError::text("ERR Unrecognized sort metric for ORDERBY.")),
-    };
+    let by = metrics.iter().find(|(name, ..)| args.is(3, name)).map(|(_, measure, _)| *measure);
+    let by = by.ok_or(CommandError::text("ERR Unrecognized sort metric for ORDERBY."))?;
     let (mut limit, mut ascending, mut index) = (None, None, 4);
     while index < args.len() {
         if args.is(index, "LIMIT") && index + 1 < args.len() && limit.is_none() {
@@ -62,40 +78,31 @@ fn parse(args: Args<'_>) -> Result<Filter, CommandError> {
     Ok(Filter::Order { by, most, ascending: ascending.unwrap_or(false) })
 }
 
-/// The slots of this node's shard.
-fn own_slots(server: &Server) -> SlotSet {
-    let own = shard_of(server, server.routing.id());
-    own.map(|config| server.routing.shown(config.shard)).unwrap_or_default()
-}
-
 /// Replies to CLUSTER SLOT-STATS.
 pub(super) fn reply(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let filter = parse(args)?;
-    let own = own_slots(server);
-    let stats = |slot| (slot, server.keyspace.slot_len(0, slot) as u64, server.commands_per_minute(slot));
-    let mut slots: Vec<(Slot, u64, u64)> = own.iter().map(stats).collect();
-    match filter {
-        Filter::Range(first, last) => slots.retain(|(slot, ..)| (first..=last).contains(slot)),
+    let shown = |(_, _, is_cost): &&Metric| !is_cost || !server.slot_costs().is_empty();
+    let metrics: Vec<&Metric> = METRICS.iter().filter(shown).collect();
+    let mut slots: Vec<Slot> = server.routing.shard_slots().iter().collect();
+    match parse(args, &metrics)? {
+        Filter::Range(first, last) => slots.retain(|slot| (first..=last).contains(slot)),
         Filter::Order { by, most, ascending } => {
-            let metric = |(_, keys, commands): &(Slot, u64, u64)| match by {
-                Metric::Keys => *keys,
-                Metric::Commands => *commands,
-            };
             if ascending {
-                slots.sort_by_key(metric);
+                slots.sort_by_cached_key(|slot| by(server, *slot));
             } else {
-                slots.sort_by_key(|slot| Reverse(metric(slot)));
+                slots.sort_by_cached_key(|slot| Reverse(by(server, *slot)));
             }
             slots.truncate(most);
         }
     }
+    let numbers = |slot: &Slot| metrics.iter().map(|(_, of, _)| of(server, *slot)).collect();
+    let rows: Vec<Vec<u64>> = slots.iter().map(numbers).collect();
     let mut reply = server.reply(key);
     reply.array(slots.len());
-    for (slot, keys, commands) in slots {
+    for (slot, numbers) in slots.into_iter().zip(rows) {
         reply.array(2);
         reply.integer(i64::from(slot));
-        reply.map(2);
-        for (name, number) in [("key-count", keys), ("commands-per-minute", commands)] {
+        reply.map(metrics.len());
+        for ((name, ..), number) in metrics.iter().zip(numbers) {
             reply.bulk(name.as_bytes());
             reply.integer(i64::try_from(number).unwrap_or(i64::MAX));
         }

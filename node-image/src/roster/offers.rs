@@ -177,6 +177,14 @@ impl Roster {
         });
     }
 
+    /// Adds the first answer to an offer.
+    pub fn add_answer(&mut self, answer: Answer) {
+        self.amend(|own| {
+            own.takes.push(answer);
+            own.has_answered = true;
+        });
+    }
+
     /// Changes the answer about which this node has not decided. With [`Taking::Taken`] the node claims the slots.
     pub fn answer(&mut self, stage: Taking) {
         self.amend(|own| {
@@ -216,10 +224,13 @@ impl Roster {
         }
         let free = offer.slots.clone().without(&self.claimed());
         let answer = self.answer_to(&offer);
-        let declined = matches!(answer, Some(Taking::Failed(_)));
+        let declined = match answer {
+            Some(answer) => matches!(answer, Taking::Failed(_)),
+            None => self.cards.get(&offer.to).is_some_and(|taker| taker.has_answered),
+        };
         if free.is_empty() || answer == Some(&Taking::Taken) {
             self.amend(|own| own.gives = Some(Offer { stage: Giving::Gone, ..offer }));
-        } else if declined || answer.is_none() || !self.leads(offer.to) {
+        } else if declined || !self.leads(offer.to) {
             self.amend(|own| (own.slots, own.gives) = (free.union(&own.slots), None));
             if !declined {
                 self.bump_epoch();
@@ -315,7 +326,7 @@ mod tests {
             node.answer(node.verdict(answer).unwrap_or(Taking::Complete));
         } else if let Some((_, Offer { name, slots, .. })) = node.unanswered() {
             let answer = Answer { name: name.clone(), slots: slots.clone(), stage: Taking::Copying };
-            node.amend(|own| own.takes.push(answer));
+            node.add_answer(answer);
         }
     }
 
@@ -343,6 +354,20 @@ mod tests {
         hear(&mut nodes, GIVER, OTHER);
         hear(&mut nodes, OTHER, GIVER);
         assert!(nodes[GIVER].owned().contains(7) && nodes[OTHER].strays().contains(7));
+    }
+
+    #[test]
+    fn a_card_that_an_earlier_release_has_passed_on_decides_nothing() {
+        let mut nodes = given(TAKER);
+        nodes[TAKER].amend(|own| own.port = 1);
+        let bare = Card { takes: Vec::new(), has_answered: false, ..nodes[TAKER].own() };
+        nodes[GIVER].merge(&[(id(TAKER), bare)].into(), 0);
+        assert!(nodes[GIVER].given().is_some());
+        hear(&mut nodes, GIVER, TAKER);
+        assert_eq!(
+            nodes[GIVER].offer().and_then(|offer| nodes[GIVER].answer_to(offer)),
+            Some(&Taking::Complete)
+        );
     }
 
     #[test]

@@ -215,6 +215,10 @@ fn moves_wait_for_their_turn_and_can_be_cancelled() {
     );
     assert_eq!(outcome(&giver), "success");
     assert_eq!(owners(&taker).values().filter(|port| **port == taker.port).count(), 8);
+    assert_eq!(wire.run("CONFIG SET cluster-slot-migration-log-max-len 1"), "+OK");
+    until("one move is remembered", || {
+        wire.run("CLUSTER GETSLOTMIGRATIONS").matches("slot_ranges").count() == 1
+    });
 }
 
 #[test]

@@ -231,8 +231,10 @@ fn moves_are_told_as_valkey_does() {
             .map(|name| text(&told[0][name]));
         assert_eq!(told, [operation, "0-8191", &ids[0], &ids[1], ""]);
     }
-    for refused in ["MIGRATESLOTS", "CANCELSLOTMIGRATIONS"] {
-        let error = pair.nodes[0].connect().run::<()>(&["CLUSTER", refused, "ALL"]).unwrap_err().to_string();
+    for refused in
+        [&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "1"][..], &["CLUSTER", "CANCELSLOTMIGRATIONS"]]
+    {
+        let error = pair.nodes[0].connect().run::<()>(refused).unwrap_err().to_string();
         assert!(error.contains("spec.shards"), "{error}");
     }
 }

@@ -469,3 +469,21 @@ fn what_a_node_announces_can_change_while_it_runs() {
     until("the slot has moved", || owners(&a).get(&0) == Some(&b.port));
     until("the link is listed", || there.run("CLUSTER LINKS").contains(&id(&a)));
 }
+
+#[test]
+fn the_costs_of_a_slot_are_counted_on_request() {
+    let node = start(&[]);
+    let mut wire = Wire::connect(&node);
+    assert_eq!(wire.run("CLUSTER ADDSLOTSRANGE 0 16383"), "+OK");
+    let busiest = "CLUSTER SLOT-STATS ORDERBY network-bytes-in LIMIT 1";
+    assert!(wire.run(busiest).contains("Unrecognized"));
+    assert_eq!(wire.run("CONFIG SET cluster-slot-stats-enabled yes"), "+OK");
+    assert_eq!([wire.run("SET foo value"), wire.run("GET foo")], ["+OK", "\"value\""]);
+    let (slot, stats) = (key_slot(b"foo"), wire.run(busiest));
+    assert!(stats.starts_with(&format!("*[*[:{slot} ")) && !stats.contains(r#""cpu-usec" :0"#), "{stats}");
+    assert!(stats.contains(r#""network-bytes-in" :55 "network-bytes-out" :16"#), "{stats}");
+    for change in ["DELSLOTS", "ADDSLOTS"] {
+        assert_eq!(wire.run(&format!("CLUSTER {change} {slot}")), "+OK");
+    }
+    assert!(wire.run(busiest).contains(r#""network-bytes-in" :0"#), "a slot that comes back begins anew");
+}

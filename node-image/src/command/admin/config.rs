@@ -34,6 +34,7 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             server.refusals.reset_counts();
             server.tally = Tally::default();
             server.keyspace.reset_lazyfreed();
+            server.reset_slot_costs();
             server.log.file_mut().reset_stats();
             server.reply(key).ok();
             Ok(())

@@ -31,13 +31,22 @@ pub(in crate::server) struct Demand {
     since: Instant,
     /// The number of periods for which this node has been the master.
     served: u32,
+    /// Whether the costs of commands are counted, too.
+    measured: bool,
 }
 
 impl Demand {
     pub(in crate::server) fn new(now: Instant) -> Self {
         let slots = usize::from(SLOT_COUNT);
         let counts = vec![Cell::new(0); slots].into();
-        Self { counts, rates: vec![0; slots], looked: Cell::new(None), since: now, served: 0 }
+        Self {
+            counts,
+            rates: vec![0; slots],
+            looked: Cell::new(None),
+            since: now,
+            served: 0,
+            measured: false,
+        }
     }
 
     /// Records the slot of a command that is being checked; `None` if it uses no key.
@@ -45,12 +54,17 @@ impl Demand {
         self.looked.set(slot);
     }
 
-    /// Counts the command that was checked, because it runs.
-    pub(in crate::server) fn note(&self) {
-        let slot = self.looked.take();
-        if let Some(count) = slot.and_then(|slot| self.counts.get(usize::from(slot))) {
-            count.set(count.get().saturating_add(1));
-        }
+    /// Counts the command that was checked, because it runs. Returns its slot if its costs are to be counted.
+    #[inline]
+    pub(in crate::server) fn note(&self) -> Option<Slot> {
+        let slot = self.looked.take()?;
+        let count = self.counts.get(usize::from(slot))?;
+        count.set(count.get().saturating_add(1));
+        self.measured.then_some(slot)
+    }
+
+    pub(super) fn set_measured(&mut self, measured: bool) {
+        self.measured = measured;
     }
 
     /// Periodic work. `slots` is the number of slots that this node serves as a master; `None` if it is not one.

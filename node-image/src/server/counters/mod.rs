@@ -1,6 +1,7 @@
 //! The measurements for INFO, SLOWLOG, LATENCY, MONITOR, metrics and reports. Code that only observes the node belongs
 //! here.
 
+mod costs;
 mod demand;
 pub(super) mod latency;
 mod metrics;
@@ -28,6 +29,8 @@ pub(crate) struct Counters {
     loads: Option<usage::Loads>,
     /// The commands for each slot.
     demand: demand::Demand,
+    /// What the commands for each slot have cost. Empty unless that is counted.
+    costs: Vec<costs::Costs>,
 }
 
 impl Counters {
@@ -41,6 +44,7 @@ impl Counters {
             rates: usage::Rates::new(clock.instant),
             loads: None,
             demand: demand::Demand::new(clock.instant),
+            costs: Vec::new(),
         }
     }
 

@@ -64,10 +64,10 @@ impl Server {
         }
         let start = self.begin_reply(key, spec.name);
         match verdict {
-            Verdict::Run => {
-                self.counters.demand().note();
-                self.run_command(key, spec, args);
-            }
+            Verdict::Run => match self.counters.demand().note() {
+                None => self.run_command(key, spec, args),
+                Some(slot) => self.run_measured(slot, key, spec, args),
+            },
             Verdict::Queue => self.queue(key, spec, args),
             refused => self.reject(key, spec, refused),
         }
@@ -147,7 +147,12 @@ impl Server {
         self.reply(key).error(text);
     }
 
-    pub(super) fn run_command(&mut self, key: ClientKey, spec: &'static CommandSpec, args: Args<'_>) {
+    pub(in crate::server) fn run_command(
+        &mut self,
+        key: ClientKey,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+    ) {
         let spec = as_asked(spec, args);
         self.stats.commands += 1;
         if let Some(client) = self.clients.get_mut(key) {

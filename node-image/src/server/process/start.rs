@@ -216,6 +216,7 @@ impl Server {
         if self.is_announced() {
             self.update_card();
         }
+        self.apply_slot_stats();
         self.log.resize(self.tunables.backlog);
         self.apply_persistence_settings();
         log::set_level(Level::named(self.config.settings.text("loglevel")));

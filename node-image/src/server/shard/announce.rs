@@ -41,9 +41,9 @@ impl Server {
     }
 
     /// The address in a directive, if it is set and of this kind.
-    fn address_in<T: FromStr>(&self, directive: &str) -> Option<T> {
+    fn address_in<T: FromStr>(&self, directive: &str) -> Option<String> {
         let text = self.config.settings.text(directive);
-        let address = text.parse().ok();
+        let address = text.parse::<T>().ok().map(|_| text.to_owned());
         if address.is_none() && !text.is_empty() {
             warning!("{directive} is ignored: {text:?} is no address of that kind");
         }

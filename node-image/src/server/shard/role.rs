@@ -117,6 +117,7 @@ impl Server {
         }
         self.drop_foreign_channels();
         self.invalidate_foreign_keys();
+        self.forget_foreign_costs();
         self.execution.outdate_bus();
         self.settle_moves();
         self.retry_held();

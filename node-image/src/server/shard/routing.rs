@@ -556,6 +556,13 @@ impl Routing {
         self.known.shown().get(&shard).cloned().unwrap_or_default()
     }
 
+    /// The slots of this node's shard, as clients see them.
+    #[must_use]
+    pub fn shard_slots(&self) -> SlotSet {
+        let own = self.shards().find(|config| config.member(self.id()).is_some());
+        own.map(|config| self.shown(config.shard)).unwrap_or_default()
+    }
+
     /// Whether this node's shard has slots that no node serves for a moment.
     #[must_use]
     pub fn is_between(&self) -> bool {

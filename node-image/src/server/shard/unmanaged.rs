@@ -103,6 +103,7 @@ impl Server {
         }
         self.drop_foreign_channels();
         self.invalidate_foreign_keys();
+        self.forget_foreign_costs();
         self.execution.outdate_bus();
         self.retry_held();
         self.tell_neighbours();

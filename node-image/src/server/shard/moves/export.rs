@@ -429,7 +429,7 @@ impl Server {
     /// Handles the end of the target's connection.
     pub(in crate::server) fn on_export_closed(&mut self, key: ClientKey) {
         if self.shard.moves.export.as_ref().is_some_and(|export| export.client == key) {
-            self.drop_export("the connection was closed");
+            self.drop_export("Connection lost to target");
         }
     }
 

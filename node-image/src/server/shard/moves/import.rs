@@ -265,7 +265,7 @@ impl Server {
         if self.tunables.maxmemory > 0 {
             self.make_room();
             if self.out_of_memory() {
-                self.fail_import("there is no memory for it (maxmemory)");
+                self.fail_import("OOM: there is no memory for it (maxmemory)");
                 return true;
             }
         }
@@ -335,7 +335,7 @@ impl Server {
     pub(in crate::server) fn on_import_closed(&mut self, key: ClientKey) {
         let streaming = |import: &Import| matches!(import.stage, Stage::Streaming(of) if of == key);
         if self.shard.moves.import.as_ref().is_some_and(streaming) {
-            self.fail_import("the connection was closed");
+            self.fail_import("Connection lost to source");
         }
     }
 
@@ -368,7 +368,7 @@ impl Server {
                 self.unblock(key);
             }
         } else if self.clock.instant.saturating_duration_since(client.active) > SILENCE {
-            self.fail_import("the source is silent");
+            self.fail_import("Timed out after too long with no interaction");
         }
     }
 }

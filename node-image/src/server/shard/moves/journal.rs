@@ -9,9 +9,6 @@ use super::export::Export;
 use super::import::Import;
 use crate::server::Server;
 
-/// How many moves are remembered.
-const MOST: usize = 32;
-
 /// The part of this node in a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
@@ -69,14 +66,12 @@ impl Journal {
     /// Adds a move that begins.
     pub(super) fn add(&mut self, record: Record) {
         self.0.push_front(record);
-        self.0.truncate(MOST);
     }
 
     /// Adds an export that has ended before it began. It stays behind the latest one, which may still run.
     pub(super) fn add_ended(&mut self, record: Record) {
         let runs = self.0.iter().rposition(|record| record.state == State::Connecting);
         self.0.insert(runs.map_or(0, |index| index + 1), record);
-        self.0.truncate(MOST);
     }
 
     /// Records the end of the latest move in which this node has the given part. A failed move may still succeed later,
@@ -130,6 +125,19 @@ impl Server {
     /// Records that the latest move with this part has failed.
     pub(super) fn note_failed(&mut self, part: Part, why: &str) {
         self.shard.moves.journal.end(part, State::Failed, why, self.clock.unix_ms / 1000);
+    }
+
+    /// Forgets the oldest moves beyond `cluster-slot-migration-log-max-len`, but none that runs.
+    pub(super) fn trim_journal(&mut self) {
+        let most = usize::try_from(self.config.settings.number("cluster-slot-migration-log-max-len"));
+        let (most, journal) = (most.unwrap_or(usize::MAX), &mut self.shard.moves.journal.0);
+        if journal.len() > most {
+            let mut ended = 0;
+            journal.retain(|record| {
+                ended += usize::from(record.state != State::Connecting);
+                record.state == State::Connecting || ended <= most
+            });
+        }
     }
 
     /// The moves that clients can see, the latest first.

@@ -199,6 +199,7 @@ impl Server {
         self.tend_import();
         self.find_leftovers();
         self.forget_answers();
+        self.trim_journal();
         let late = |since: Instant| self.clock.instant.duration_since(since) >= PATIENCE;
         if self.shard.moves.between_since.is_some_and(late) {
             self.retry_held(); // to be refused
@@ -212,8 +213,8 @@ impl Server {
         }
         let name = args.first().copied().unwrap_or_default();
         if [&b"flushall"[..], b"flushdb"].iter().any(|flush| name.eq_ignore_ascii_case(flush)) {
-            self.drop_export("the data were flushed");
-            self.fail_import("the data were flushed");
+            self.drop_export("Data was flushed");
+            self.fail_import("Data was flushed");
             return;
         }
         self.pass_effect(args);

@@ -35,7 +35,7 @@ impl Server {
     fn accept_offer(&mut self, from: NodeId, Offer { name, slots, .. }: Offer) -> Result<(), StateError> {
         let Some(roster) = self.routing.roster() else { return Ok(()) };
         let stage = if roster.has_open() {
-            Taking::Failed("the target moves slots key by key (CLUSTER SETSLOT)".to_owned())
+            Taking::Failed("Slots are being manually imported or migrated at the target".to_owned())
         } else if !roster.kept().is_disjoint(&slots) {
             Taking::Failed("the target has some of the slots already".to_owned())
         } else {
@@ -43,7 +43,7 @@ impl Server {
         };
         let answer = Answer { name: name.clone(), slots: slots.clone(), stage };
         let accepts = answer.is_open();
-        self.revise(|roster| roster.amend(|own| own.takes.push(answer)))?;
+        self.revise(|roster| roster.add_answer(answer))?;
         if accepts {
             self.drop_import();
             self.shard.moves.complete_since = None;

@@ -33,11 +33,11 @@ impl Routing {
         let address = self.address(id)?;
         if let Some(told) = self.for_clients(id) {
             let ip = match self.entered_at.to_canonical() {
-                IpAddr::V4(_) => told.ipv4.map(IpAddr::from),
-                IpAddr::V6(_) => told.ipv6.map(IpAddr::from),
+                IpAddr::V4(_) => told.ipv4.as_ref(),
+                IpAddr::V6(_) => told.ipv6.as_ref(),
             };
             if ip.is_some() || told.port.is_some() {
-                let ip = ip.map_or_else(|| address.ip.clone(), |ip| ip.to_string());
+                let ip = ip.unwrap_or(&address.ip).clone();
                 return Some(Cow::Owned(NodeAddress {
                     ip,
                     port: told.port.unwrap_or(address.port),

@@ -67,7 +67,7 @@ impl Routing {
             own.epoch = if hard { own.epoch } else { before.epoch };
             (own.ip, own.hostname, own.port, own.bus_port) =
                 (before.ip, before.hostname, before.port, before.bus_port);
-            (own.clients, own.shard) = (before.clients, shard);
+            (own.clients, own.shard, own.has_answered) = (before.clients, shard, before.has_answered);
         });
         self.file.update(|state| {
             state.id = id;
