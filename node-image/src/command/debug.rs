@@ -97,10 +97,10 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
 /// How many bytes DUMP adds to a value: its type, the version of the format, and a checksum.
 const AROUND: usize = 1 + 2 + 8;
 
-/// Describes the value of a key. The length is the one in a snapshot.
+/// Describes the value of a key, also of one that has expired and is still stored. The length is the one in a snapshot.
 fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, CommandError> {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
-    let entry = server.keyspace.peek(at, name).ok_or(CommandError::NoSuchKey)?;
+    let entry = server.keyspace.peek(At { now: 0, ..at }, name).ok_or(CommandError::NoSuchKey)?;
     let (encoding, len) = (entry.value.encoding(), dump(entry.value).len() - AROUND);
     let idle = server.keyspace.idle_seconds(at, name).unwrap_or(0);
     Ok(format!(

@@ -70,7 +70,6 @@ local function compile(text, name)
   return host.compile(text, name or text)
 end
 
-string.dump = nil
 lock(getmetatable(""))
 
 local globals = {

@@ -122,7 +122,7 @@ fn a_reply_that_holds_itself_many_times_over_ends() {
 
 #[test]
 fn byte_code_is_refused() {
-    let error = eval("return loadstring('\\27Lua') == nil").unwrap();
+    let error = eval("return loadstring(string.dump(function() end)) == nil").unwrap();
     assert_eq!(error, ":1\r\n");
     assert!(Scripts::new().unwrap().load(b"\x1bLuaQ", false).is_err());
 }

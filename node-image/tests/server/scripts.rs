@@ -233,6 +233,7 @@ fn samples_of_replies_are_those_of_redis() {
             assert_eq!(reply(&node, three, &words), reply(&redis, three, &words), "{name}");
         }
     }
+    assert_eq!(crate::support::wire::Wire::connect(&node).run("DEBUG PROTOCOL double"), "\"3.141\"");
 }
 
 #[test]
@@ -243,4 +244,18 @@ fn a_script_that_has_begun_to_write_may_finish_without_memory() {
     };
     assert_eq!(set_after("GET").unwrap_err().code(), Some("OOM"));
     set_after("DEL").unwrap();
+}
+
+#[test]
+fn a_refusal_in_a_script_counts_as_one_error() {
+    let node = Process::node(&["--maxmemory", "1"]);
+    for script in
+        ["redis.pcall('SET', 'k', 1)", "redis.call('SET', 'k', 1)", "return redis.pcall('SET', 'k', 1)"]
+    {
+        node.run::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
+        let mut client = crate::support::wire::Wire::connect(&node);
+        client.send(&["EVAL", script, "0"]);
+        client.read();
+        assert!(client.run("INFO errorstats").contains("errorstat_OOM:count=1\\r"), "{script}");
+    }
 }

@@ -19,7 +19,8 @@ pub(super) fn reply(reply: &mut Reply<'_>, name: &[u8]) -> CommandResult {
     match name.to_ascii_lowercase().as_slice() {
         b"string" => reply.bulk(b"Hello World"),
         b"integer" => reply.integer(12345),
-        b"double" => reply.digits("3.141"),
+        b"double" if is_resp3 => reply.digits("3.141"),
+        b"double" => reply.bulk(b"3.141"),
         b"bignum" if is_resp3 => reply.raw(&[b"(", BIG, b"\r\n"].concat()),
         b"bignum" => reply.bulk(BIG),
         b"null" => reply.nil(),

@@ -62,6 +62,11 @@ impl Connections {
         self.port
     }
 
+    /// Closes the listeners, so that new clients are refused.
+    pub(super) fn stop_listening(&mut self) {
+        self.listeners.clear();
+    }
+
     /// Closes the clients that are connected through to a new master, within this time.
     pub(super) fn close_passages(&mut self, within: Duration) {
         self.passages.close(within);

@@ -258,6 +258,7 @@ impl Server {
             return Verdict::Hold;
         }
         notice!("User requested shutdown: the writes of the running script are dropped");
+        self.connections.stop_listening();
         service::end(&self.config.settings);
         notice!("kv-node is now ready to exit, bye bye...");
         crate::log::flush();

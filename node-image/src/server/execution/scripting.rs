@@ -254,6 +254,7 @@ impl Host for Run<'_> {
         let args = Args::new(&words);
         if let Err(error) = self.admit(spec, args) {
             self.server.tally.rejected(as_asked(spec, args));
+            self.server.tally.error(&error.to_string());
             return Err(error);
         }
         let gone = || CommandError::text("ERR the client is gone");
