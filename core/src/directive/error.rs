@@ -76,7 +76,7 @@ pub enum Problem {
         /// The value that it got.
         got: String,
     },
-    /// A quote is open at the end of the line, or a closing one is followed by more text.
+    /// A quote is open at the end of the line.
     #[error("unbalanced quotes")]
     UnbalancedQuotes,
     /// The node does not support it, and would not be the server that the file describes.

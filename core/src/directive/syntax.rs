@@ -13,17 +13,18 @@ pub struct Setting {
     pub value: Value,
 }
 
-/// A quote is open at the end of the text, or a closing quote is not followed by a space.
+/// A quote is open at the end of the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unbalanced quotes")]
 pub struct UnbalancedQuotes;
 
-/// Splits a line into words, as Redis does for its files and for inline commands.
+/// Splits a line into words, as Valkey does for its files and for inline commands.
 ///
 /// White space separates words. `"..."` may have the escapes `\n \r \t \b \a \xHH \\ \"`, and `'...'` the escape `\'`.
+/// Quoted and plain parts without white space between them are one word.
 ///
 /// # Errors
-/// If a quote is not closed, or text follows a closing quote.
+/// If a quote is not closed.
 pub fn split_args(line: &[u8]) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
     let mut args = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -41,23 +42,13 @@ fn next_arg(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), UnbalancedQuotes> {
         rest = match rest {
             [] | [0, ..] => return Ok((arg, &[])),
             [space, ..] if space.is_ascii_whitespace() => return Ok((arg, rest)),
-            [b'"', quoted @ ..] => return closed(double_quoted(quoted, &mut arg)?).map(|after| (arg, after)),
-            [b'\'', quoted @ ..] => {
-                return closed(single_quoted(quoted, &mut arg)?).map(|after| (arg, after));
-            }
+            [b'"', quoted @ ..] => double_quoted(quoted, &mut arg)?,
+            [b'\'', quoted @ ..] => single_quoted(quoted, &mut arg)?,
             [byte, after @ ..] => {
                 arg.push(*byte);
                 after
             }
         };
-    }
-}
-
-/// The text after a closing quote, which must be white space or nothing.
-fn closed(after: &[u8]) -> Result<&[u8], UnbalancedQuotes> {
-    match after {
-        [byte, ..] if !byte.is_ascii_whitespace() && *byte != 0 => Err(UnbalancedQuotes),
-        _ => Ok(after),
     }
 }
 
@@ -258,8 +249,8 @@ mod tests {
             (r"'\n'", Some(vec!["\\n"])),
             (r#"pre"quoted""#, Some(vec!["prequoted"])),
             (r#""open"#, None),
-            (r#""a"b"#, None),
-            ("'a'b", None),
+            (r#""a"b'c d' e"#, Some(vec!["abc d", "e"])),
+            ("'a'b'", None),
             ("", Some(vec![])),
         ] {
             let expected = expected.map(|args| args.into_iter().map(str::to_owned).collect::<Vec<_>>());

@@ -259,9 +259,8 @@ fn host_port(words: &[&str]) -> Result<Value, Problem> {
         [host, port] => port
             .parse()
             .ok()
-            .filter(|&port| port > 0)
             .map(|port| Value::HostPort(Some(((*host).to_owned(), port))))
-            .ok_or_else(|| Problem::bad_value("a host and a port from 1 to 65535", &words.join(" "))),
+            .ok_or_else(|| Problem::bad_value("a host and a port up to 65535", &words.join(" "))),
         _ => Err(Problem::WrongNumberOfArguments { wanted: "a host and a port", got: words.len() }),
     }
 }

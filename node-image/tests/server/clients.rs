@@ -1,6 +1,6 @@
 //! Clients as other clients see, pause and end them.
 
-use crate::support::wire::{Wire, compare};
+use crate::support::wire::{Wire, compare, expect};
 use crate::support::{Process, until};
 
 #[test]
@@ -12,7 +12,6 @@ fn the_rules_are_those_of_redis() {
          b CLIENT KILL TYPE normal SKIPME
          b CLIENT KILL TYPE nonesuch
          b CLIENT KILL ID 0
-         b CLIENT KILL ID x
          b CLIENT KILL ID 12345
          b CLIENT KILL NOSUCH x
          b CLIENT KILL USER nobody
@@ -183,6 +182,19 @@ fn a_wait_is_ended_by_another_client() {
 
 /// Lines that Redis 7.0 lacks.
 const LATER: &[&str] = &[
+    "CANCELSLOTMIGRATIONS",
+    "    End all moves of slots away from this node that are not decided yet.",
+    "FLUSHSLOT <slot> [ASYNC|SYNC]",
+    "    Delete all keys of <slot>.",
+    "MIGRATESLOTS SLOTSRANGE <start slot> <end slot> [...] NODE <node-id> [SLOTSRANGE ...]",
+    "    Move slots with all their keys to other masters.",
+    "REPLICATE (<node-id>|NO ONE)",
+    "    Configure current node as replica to <node-id>, or make it an empty master.",
+    "    * FLAGS <letters> | CAPA <letters>",
+    "      Kill connections that have all of these flags or capabilities.",
+    "    * NAME <name> | LIB-NAME <name> | LIB-VER <version> | DB <db> | IP <ip> | IDLE <seconds>",
+    "      Kill connections with this property. NOT- before an option chooses the others.",
+    "    The same as those of KILL.",
     "    * ID <client-id>",
     "      Kill connections by client id.",
     "    * MAXAGE <maxage>",
@@ -262,4 +274,78 @@ fn without_a_password_nobody_needs_one() {
     user.send(&["CONFIG", "SET", "requirepass", ""]);
     assert_eq!(user.read(), "+OK");
     assert_eq!(stranger.run("PING"), "+PONG");
+}
+
+#[test]
+fn clients_are_chosen_by_flags_and_listed_oldest_first() {
+    let node = Process::node(&[]);
+    let [mut gone, mut admin, mut waiter] = [(); 3].map(|()| Wire::connect(&node));
+    assert_eq!(admin.run("CLIENT SETNAME admin"), "+OK");
+    waiter.send(&["BLPOP", "nothing", "0"]);
+    gone.run("QUIT");
+    until("one waits, and one has gone", || node.info("blocked_clients") == "1" && gone.is_closed());
+    let mut newest = Wire::connect(&node);
+    newest.run("CLIENT SETNAME newest");
+    newest.run("MULTI");
+    let list = admin.run("CLIENT LIST");
+    assert!(list.find("name=admin").unwrap() < list.find("name=newest").unwrap(), "{list}");
+    let waiting = admin.run("CLIENT LIST FLAGS b");
+    assert_eq!(waiting.matches("addr=").count(), 2, "{waiting}");
+    assert!(waiting.contains(" omem=0 ") && waiting.contains("tot-cmds=0"), "{waiting}");
+    assert_eq!(admin.run("CLIENT KILL FLAGS bx"), ":0");
+    assert_eq!(admin.run("CLIENT KILL NOT-FLAGS N NOT-NAME newest"), ":1");
+    assert!(waiter.is_closed());
+    expect(
+        &node,
+        "CLIENT KILL ID x -> -ERR syntax error
+         CLIENT LIST FLAGS NZ -> -ERR Unknown flags found in the provided filter: NZ
+         CLIENT LIST NOT-FLAGS Z -> -ERR Unknown flags found in the NOT-FLAGS filter: Z",
+    );
+}
+
+#[test]
+fn a_wait_that_another_client_ends_counts_as_an_error_of_the_waiting_command() {
+    let node = Process::node(&[]);
+    let (mut admin, mut waiter) = (Wire::connect(&node), Wire::connect(&node));
+    let id = waiter.run("CLIENT ID");
+    waiter.send(&["BLPOP", "nothing", "0"]);
+    until("it waits", || node.info("blocked_clients") == "1");
+    assert_eq!(admin.run(&format!("CLIENT UNBLOCK {} ERROR", &id[1..])), ":1");
+    let info = admin.run("INFO everything");
+    let line = |name: &str| info.split_once(name).unwrap().1.split(['\r', '\\']).next().unwrap();
+    assert_eq!(line("errorstat_UNBLOCKED:"), "count=1");
+    assert!(line("cmdstat_blpop:").ends_with("rejected_calls=1,failed_calls=0"));
+    assert!(line("cmdstat_client|unblock:").ends_with("failed_calls=0"));
+}
+
+#[test]
+fn a_wait_for_the_disk_ends_when_the_file_is_switched_off() {
+    let node = Process::node(&["--appendonly", "yes", "--appendfsync", "no"]);
+    let mut waiter = Wire::connect(&node);
+    waiter.run("SET k v");
+    waiter.send(&["WAITAOF", "1", "0", "0"]);
+    until("it waits", || node.info("blocked_clients") == "1");
+    expect(&node, "CONFIG SET appendonly no -> +OK");
+    assert!(waiter.read().ends_with("appendonly is disabled."));
+}
+
+#[test]
+fn a_stranger_learns_nothing_about_commands() {
+    let node = Process::node(&["--requirepass", "x"]);
+    expect(
+        &node,
+        "NOSUCH -> -NOAUTH Authentication required.
+         GET -> -NOAUTH Authentication required.
+         AUTH -> -ERR wrong number of arguments for 'auth' command",
+    );
+}
+
+#[test]
+fn a_request_beyond_the_memory_of_all_clients_does_not_run() {
+    let node = Process::node(&["--maxmemory-clients", "1000000"]);
+    let mut connection = node.connect();
+    let mut set = |bytes| redis::cmd("SET").arg("k").arg("v".repeat(bytes)).exec(&mut connection);
+    assert!(set(700_000).is_ok(), "its buffer is not much larger than the request");
+    assert!(set(1_000_000).is_err());
+    expect(&node, "STRLEN k -> :700000");
 }

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use redis::RedisResult;
 use rustix::process::Signal;
 
+use crate::support::wire::{Wire, expect};
 use crate::support::{Process, until};
 
 /// Starts a node in `dir` that reads `input`.
@@ -74,7 +75,7 @@ fn config_set_takes_all_pairs_or_none() {
         let found: Vec<String> = node.run(&[&["CONFIG", "GET"], names].concat()).unwrap();
         found.join(" ")
     };
-    assert_eq!(get(&["TIMEOUT", "h?", "no-such"]), "timeout 0 hz 20");
+    assert_eq!(get(&["TIMEOUT", "h?", "no-such"]), "hz 20 timeout 0");
     assert_eq!(
         (get(&["*load-delay"]), get(&["key-load-delay"])),
         (String::new(), "key-load-delay 0".to_owned())
@@ -91,7 +92,7 @@ fn config_set_takes_all_pairs_or_none() {
         assert_eq!(get(&["timeout"]), "timeout 0");
     }
     let () = node.run(&["CONFIG", "SET", "timeout", "7", "save", "60 5 30 7"]).unwrap();
-    assert_eq!(get(&["timeout", "save"]), "timeout 7 save 60 5 30 7");
+    assert_eq!(get(&["timeout", "save"]), "save 60 5 30 7 timeout 7");
 }
 
 /// Runs `program` with the file, asks it by its Unix socket, and ends it.
@@ -144,4 +145,71 @@ fn signals_end_the_node_as_directives_say() {
     node.wait_until_gone();
     node.restart();
     assert_eq!(node.run::<String>(&["GET", "a"]).unwrap(), "1", "it was not saved");
+}
+
+#[test]
+fn a_running_node_moves_to_other_addresses_or_stays_where_it_was() {
+    let node = Process::node(&["--bind", "127.0.0.1"]);
+    let mut admin = Wire::connect(&node);
+    let listens = |host: &str| std::net::TcpListener::bind((host, node.port)).is_err();
+    let mut bind = |addresses| {
+        admin.send(&["CONFIG", "SET", "bind", addresses]);
+        admin.read()
+    };
+    assert_eq!(bind("127.0.0.1 127.0.0.2"), "+OK");
+    assert!(listens("127.0.0.1") && listens("127.0.0.2"));
+    assert!(bind("127.0.0.3 nonsense").contains("Failed to bind to specified addresses"));
+    assert!(listens("127.0.0.2") && !listens("127.0.0.3"));
+    assert_eq!(bind(""), "+OK");
+    assert!(!listens("127.0.0.2"));
+    assert_eq!(bind("127.0.0.1"), "+OK");
+    expect(&node, "CONFIG GET bind -> *[\"bind\" \"127.0.0.1\"]");
+}
+
+#[test]
+fn the_snapshot_gets_another_name_only_where_that_is_enabled_and_the_name_is_free() {
+    let refusal = Wire::connect(&Process::node(&[])).run("CONFIG SET dbfilename other.rdb");
+    assert!(refusal.ends_with("can't set protected config"), "{refusal}");
+    let node = Process::node(&["--enable-protected-configs", "local"]);
+    let dir = node.run::<Vec<String>>(&["CONFIG", "GET", "dir"]).unwrap().remove(1);
+    let neighbour =
+        Process::node(&["--dir", &dir, "--dbfilename", "taken.rdb", "--enable-protected-configs", "yes"]);
+    let rename = |node: &Process, name| node.run::<()>(&["CONFIG", "SET", "dbfilename", name]).is_ok();
+    assert!(!rename(&node, "taken.rdb") && rename(&node, "other.rdb") && !rename(&neighbour, "other.rdb"));
+    expect(&node, "SAVE -> +OK");
+    assert!(Path::new(&dir).join("other.rdb").exists());
+    assert!(rename(&node, "dump.rdb") && rename(&neighbour, "other.rdb"));
+}
+
+#[test]
+fn the_score_for_the_kernel_follows_directives_and_role() {
+    let node = Process::node(&[]);
+    let file = format!("/proc/{}/oom_score_adj", node.pid());
+    let score = || std::fs::read_to_string(&file).unwrap().trim().parse::<i32>().unwrap();
+    let set = |args: &[&str]| node.run::<()>(&[&["CONFIG", "SET"], args].concat()).is_ok();
+    let base = score();
+    let above = |more: i32| (base + more).min(1000);
+    assert!(!set(&["oom-score-adj-values", "1 2 2001"]));
+    let master = Process::node(&[]);
+    assert!(!set(&["oom-score-adj", "yes", "oom-score-adj-values", "1 2 3", "port", &master.port_text()]));
+    assert_eq!(score(), base, "the port was taken, so nothing has changed");
+    assert!(set(&["oom-score-adj", "yes", "oom-score-adj-values", "1 2 3"]));
+    assert_eq!(score(), above(1));
+    let () = node.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
+    until("it has the score of a replica", || score() == above(2));
+    assert!(set(&["oom-score-adj", "no"]));
+    assert_eq!(score(), base);
+}
+
+#[test]
+fn a_safe_shutdown_spares_a_master_with_slots() {
+    let mut node = Process::node(&["--cluster-enabled", "yes"]);
+    expect(
+        &node,
+        "CLUSTER ADDSLOTS 1 -> +OK
+         SHUTDOWN SAFE -> -ERR Errors trying to SHUTDOWN. Check logs.
+         CLUSTER DELSLOTS 1 -> +OK",
+    );
+    assert!(node.run::<()>(&["SHUTDOWN", "SAFE"]).is_err());
+    node.wait_until_gone();
 }

@@ -125,3 +125,25 @@ fn threads_sleep_while_there_is_nothing_to_do() {
     // They may have had something left to do when the first look was taken.
     io.iter().for_each(|name| assert!(after[*name] <= before[*name] + 5, "{name}: {before:?} {after:?}"));
 }
+
+#[test]
+fn clients_move_between_threads_when_their_number_changes() {
+    let node = Process::node(&["--io-threads", "1"]);
+    let (mut admin, mut writer, mut waiter) =
+        (Wire::connect(&node), Wire::connect(&node), Wire::connect(&node));
+    waiter.send(&["BLPOP", "list", "0"]);
+    for (count, threads) in (1..).zip([3, 2, 1, 4, 1, 2]) {
+        writer.send_bytes(b"*2\r\n$4\r\nINCR\r\n");
+        assert_eq!(admin.run(&format!("CONFIG SET io-threads {threads}")), "+OK");
+        writer.send_bytes(b"$1\r\nn\r\n");
+        assert_eq!(writer.read(), format!(":{count}"));
+        until("the threads serve the clients if there are any", || {
+            assert_eq!(admin.run("CONFIG RESETSTAT"), "+OK");
+            assert_eq!(writer.run("PING"), "+PONG");
+            admin.run("INFO stats").contains("io_threaded_reads_processed:0") == (threads == 1)
+        });
+        assert_eq!(admin.run("INFO cpu").matches("used_active_time_io_thread_").count(), threads - 1);
+    }
+    assert_eq!(admin.run("RPUSH list a"), ":1");
+    assert_eq!(waiter.read(), "*[\"list\" \"a\"]");
+}

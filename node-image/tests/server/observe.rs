@@ -213,3 +213,15 @@ fn a_replica_shows_its_monitors_what_the_parent_sends() {
     Wire::connect(&master).run("SET k v");
     assert!((0..3).any(|_| monitor.read().ends_with(r#""SET" "k" "v""#)));
 }
+
+#[test]
+fn expired_keys_stay_while_the_periodic_work_is_paused() {
+    let node = Process::node(&["--enable-debug-command", "yes", "--hz", "500"]);
+    let mut client = Wire::connect(&node);
+    assert_eq!(client.run("DEBUG PAUSE-CRON 1"), "+OK");
+    client.run("SET k v PX 1");
+    assert_eq!(client.run("BLPOP nothing 0.03"), client.run("BLPOP nothing 0.001"));
+    assert_eq!(client.run("DBSIZE"), ":1");
+    client.run("DEBUG PAUSE-CRON 0");
+    crate::support::until("the key is removed", || client.run("DBSIZE") == ":0");
+}

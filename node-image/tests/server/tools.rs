@@ -27,8 +27,8 @@ fn fields(server: &Process, words: &[&str]) -> BTreeMap<String, BTreeSet<String>
 
 #[test]
 fn info_has_the_fields_of_redis() {
-    /// What tells of how Redis is built, and of forks while they run.
-    const NOT_HERE: [&str; 3] = ["atomicvar_api", "current_save_keys_processed", "current_save_keys_total"];
+    /// What tells of how Redis is built.
+    const NOT_HERE: [&str; 1] = ["atomicvar_api"];
     let (redis, node) = (Process::redis(&["--appendonly", "yes"]), Process::node(&["--appendonly", "yes"]));
     for server in [&redis, &node] {
         let () = server.run(&["SET", "k", "v"]).unwrap();
@@ -53,7 +53,7 @@ fn info_has_the_fields_of_redis() {
         &["nonesuch"],
     ] {
         let names = |server| fields(server, words).into_keys().collect::<BTreeSet<_>>();
-        let later = ["Scripting Engines"].map(str::to_owned).into();
+        let later = ["Scripting Engines", "TLS"].map(str::to_owned).into();
         assert_eq!(&names(&node) - &later, names(&redis), "{words:?}");
     }
 }
@@ -73,7 +73,14 @@ fn info_tells_what_is_true() {
     assert!(number("used_memory_overhead") + number("used_memory_dataset") <= number("used_memory") + 1e6);
     assert!(number("total_reads_processed") > 300.0 && number("total_writes_processed") > 300.0);
     assert!(number("eventloop_cycles") > 300.0 && number("eventloop_duration_sum") > 0.0);
-    let ttl = field("db0").split_once("avg_ttl=").unwrap().1.parse::<u64>().unwrap();
+    let ttl = field("db0")
+        .strip_suffix(",keys_with_volatile_items=0")
+        .unwrap()
+        .split_once("avg_ttl=")
+        .unwrap()
+        .1
+        .parse::<u64>()
+        .unwrap();
     assert!((900_000..=1_000_000).contains(&ttl), "{ttl}");
     let () = connection.run(&["CLIENT", "PAUSE", "100000", "WRITE"]).unwrap();
     assert_eq!((field("paused_reason"), field("paused_actions")), ("client_pause".into(), "write".into()));
@@ -119,8 +126,16 @@ fn commands(server: &Process) -> BTreeMap<String, (Vec<i64>, BTreeSet<String>)> 
 #[test]
 fn commands_are_described_as_redis_does() {
     /// What Valkey 9.1 says otherwise, as here.
-    const LATER: [&str; 7] =
-        ["command|getkeys", "command|getkeysandflags", "exec", "lastsave", "wait", "zrank", "zrevrank"];
+    const LATER: [&str; 8] = [
+        "cluster|replicate",
+        "command|getkeys",
+        "command|getkeysandflags",
+        "exec",
+        "lastsave",
+        "wait",
+        "zrank",
+        "zrevrank",
+    ];
     let (theirs, ours) = (commands(&Process::redis(&[])), commands(&Process::node(&[])));
     let shared: Vec<_> = ours.iter().filter(|(name, _)| theirs.contains_key(*name)).collect();
     assert!(shared.len() > 300, "{}", shared.len());
@@ -198,4 +213,12 @@ fn clients_are_told_in_which_zone_the_node_is() {
         Wire::connect(&node).run("HELLO 3").ends_with("\"modules\" *[] \"availability_zone\" \"zone-1\"]")
     );
     assert!(Wire::connect(&Process::node(&[])).run("HELLO 3").ends_with("\"modules\" *[]]"));
+}
+
+#[test]
+fn lolwut_names_the_version() {
+    let node = Process::node(&[]);
+    let text: String = node.run(&["LOLWUT", "VERSION", "5", "6"]).unwrap();
+    assert!(text.ends_with(&format!("Redis ver. {}\n", node.info("redis_version"))), "{text}");
+    assert!(node.run::<String>(&["LOLWUT", "VERSION", "x"]).is_err());
 }

@@ -31,7 +31,6 @@ impl Client {
             ("B", self.tracker().is_some_and(|tracker| tracker.mode == Mode::Broadcast)),
             ("d", dirty),
             ("c", self.closing),
-            ("A", self.doomed),
             ("U", self.socket.is_some()),
             ("r", self.readonly),
             ("e", self.no_evict),
