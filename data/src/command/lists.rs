@@ -128,28 +128,21 @@ fn end(args: Args<'_>, index: usize) -> Result<End, CommandError> {
 }
 
 fn lmpop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    pop_first(ctx, args, 1).map(drop)
+    pop_first(ctx, args, false)
 }
 
 fn blmpop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let timeout_ms = timeout_ms(args, 1)?;
-    if let Some(keys) = pop_first(ctx, args, 2)? {
-        ctx.wait(keys, LIST, timeout_ms);
-    }
-    Ok(())
+    pop_first(ctx, args, true)
 }
 
-/// Pops from the first existing list, like LMPOP. The number of keys is at `count_at`. If no list exists, returns the
-/// keys.
-fn pop_first<'a>(
-    ctx: &mut Ctx<'_>,
-    args: Args<'a>,
-    count_at: usize,
-) -> Result<Option<&'a [&'a [u8]]>, CommandError> {
+/// Pops from the first existing list, like LMPOP. With `waits` the first argument is a timeout.
+fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
+    let count_at = 1 + usize::from(waits);
     let count = counted(args, count_at, "numkeys should be greater than 0")?;
     let (keys, index) = numbered_keys(args, count_at, count)?;
     let end = end(args, index)?;
     let count = pop_count(args, index + 1)?;
+    let timeout_ms = waits.then(|| timeout_ms(args, 1)).transpose()?;
     for key in keys {
         let Some(items) = take(ctx, key, end, count)? else { continue };
         let command: &[u8] = if end == End::Left { b"LPOP" } else { b"RPOP" };
@@ -157,10 +150,13 @@ fn pop_first<'a>(
         ctx.reply.array(2);
         ctx.reply.bulk(key);
         reply_items(ctx, &items);
-        return Ok(None);
+        return Ok(());
     }
     ctx.reply.nil_array();
-    Ok(Some(keys))
+    if let Some(timeout_ms) = timeout_ms {
+        ctx.wait(keys, LIST, timeout_ms);
+    }
+    Ok(())
 }
 
 fn blocking_pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
@@ -362,7 +358,6 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
         ctx.reply.nil();
         return Ok(false);
     }
-    ctx.keyspace.read::<List>(at, to)?;
     let item = if from == to {
         ctx.keyspace.modify(at, from, |list: &mut List| {
             let item = list.pop(from_end)?;
@@ -370,6 +365,7 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
             Some(item)
         })?
     } else {
+        ctx.keyspace.read::<List>(at, to)?;
         ctx.keyspace.modify(at, from, |list: &mut List| list.pop(from_end))?
     };
     let Some(item) = item.flatten() else {

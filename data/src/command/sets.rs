@@ -91,7 +91,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
         return Ok(members);
     }
     ctx.effects.changed(members.len());
-    if ctx.keyspace.peek(at, key).is_none() {
+    if count > 1 && ctx.keyspace.peek(at, key).is_none() {
         ctx.replicate_removal(key);
     } else {
         for some in members.chunks(MOST_ARGS) {

@@ -84,11 +84,13 @@ struct Options<'a> {
     limit: Option<(i64, i64)>,
     descending: bool,
     alphabetic: bool,
+    /// The command is part of a script or a transaction.
+    is_part: bool,
 }
 
 impl<'a> Options<'a> {
     fn parse(ctx: &Ctx<'_>, args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
-        let (mut options, mut index) = (Self::default(), 2);
+        let (mut options, mut index) = (Self { is_part: ctx.settings.is_part, ..Self::default() }, 2);
         let pattern = |index: usize, option: &str, free: bool| {
             let text = args.at(index);
             if ctx.settings.cluster_enabled && !free && !Pattern::stays_with(text, args.at(1)) {
@@ -130,9 +132,10 @@ impl<'a> Options<'a> {
     }
 
     /// Whether the elements keep the order in which they are stored. A stored result of a set is always sorted, because
-    /// the order within a set differs between nodes.
+    /// the order within a set differs between nodes. So is one that a script gets, as in Redis.
     fn is_unsorted(&self, is_set: bool) -> bool {
-        matches!(self.by, Some(Pattern::Nowhere | Pattern::Itself)) && !(is_set && self.store.is_some())
+        matches!(self.by, Some(Pattern::Nowhere | Pattern::Itself))
+            && !(is_set && (self.store.is_some() || self.is_part))
     }
 
     /// The range of elements that is needed, if they are not sorted.

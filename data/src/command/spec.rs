@@ -239,6 +239,8 @@ pub struct Settings {
     /// Whether the command comes from the master or from a file. Limits for clients are then ignored, because they were
     /// checked when the command was accepted.
     pub obeys: bool,
+    /// Whether the command is part of a script or a transaction.
+    pub is_part: bool,
 }
 
 /// A function that runs a command on data.

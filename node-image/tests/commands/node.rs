@@ -32,8 +32,13 @@ impl Node {
     pub fn new(mode: ExpiryMode, protocol: Protocol, seed: u64) -> Self {
         let mut keyspace = Keyspace::new(DATABASES);
         keyspace.set_expiry_mode(mode);
-        let settings =
-            Settings { max_bulk: 512 << 20, cluster_enabled: false, databases: DATABASES, obeys: false };
+        let settings = Settings {
+            max_bulk: 512 << 20,
+            cluster_enabled: false,
+            databases: DATABASES,
+            obeys: false,
+            is_part: false,
+        };
         let random = fastrand::Rng::with_seed(seed);
         Self { keyspace, db: 0, settings, protocol, effects: Effects::default(), random }
     }

@@ -87,10 +87,10 @@ impl Reply {
     pub fn comparable(mut self, name: &str, command: &[Vec<u8>], strict: bool) -> Self {
         let args = command.len();
         let has = |word: &str| command.iter().any(|arg| arg == word.as_bytes());
-        self.shorten_numbers(
-            name.starts_with('Z') || name.starts_with("BZ") || (!strict && name.starts_with("GEO")),
-            strict,
-        );
+        let has_scores =
+            name.starts_with('Z') || name.starts_with("BZ") || (!strict && name.starts_with("GEO"));
+        // Valkey's ZSCAN writes the scores of a large set as Redis 7.0 does.
+        self.shorten_numbers(has_scores, strict && name != "ZSCAN");
         match name {
             "SCAN" | "SSCAN" => self.map_items(1, |items| items.sort()),
             "HSCAN" | "ZSCAN" if has("NOVALUES") || has("NOSCORES") => {

@@ -73,8 +73,9 @@ fn expired_fields_are_overwritten_without_the_loss_of_their_key() {
     let (mut writer, mut reader, mut events) =
         (Wire::connect(&master), Wire::connect(&replica), Wire::connect(&master));
     writer.run("DEBUG SET-ACTIVE-EXPIRE 0");
-    writer.run("HSETEX h PX 1 FIELDS 2 a old b old");
+    writer.run("HSETEX h PX 1 FIELDS 3 a old b old d old");
     until("the fields have expired", || writer.run("HGETALL h") == "*[]");
+    assert_eq!([writer.run("HDEL h d d"), writer.run("HLEN h")], [":0", ":2"]);
     events.run("SUBSCRIBE __keyspace@0__:h");
     assert_eq!([writer.run("HSET h a 1 a 2"), writer.run("HSETNX h b 3")], [":1", ":1"]);
     until("the replica has the new values", || reader.run("HMGET h a b") == r#"*["2" "3"]"#);

@@ -99,6 +99,8 @@ fn additions_of_redis_8_and_valkey_9_are_replicated_as_older_commands() {
         PFDEBUG DECODE p -> "Z:12711 v:2,1 Z:3672"
         DEL p -> :1
         PFSELFTEST -> +OK
+        SADD e c a b -> :3
+        EVAL return(redis.call('sort','e','by','nosort')) 0 -> *["a" "b" "c"]
         SCRIPT LOAD return(1) -> "930269f31393d0be681588b6ab08dccee7d6bb67"
         SCRIPT SHOW 930269f31393d0be681588b6ab08dccee7d6bb67 -> "return(1)""#;
     let debug = ["--enable-debug-command", "yes"];

@@ -50,7 +50,13 @@ fn execute(keyspace: &mut Keyspace, words: &[&[u8]], out: &mut Vec<u8>, protocol
         reply: Reply::new(out, protocol),
         effects: &mut Effects::default(),
         random: &mut fastrand::Rng::new(),
-        settings: &Settings { max_bulk: 4 * MOST_BYTES, cluster_enabled: false, databases: 1, obeys: false },
+        settings: &Settings {
+            max_bulk: 4 * MOST_BYTES,
+            cluster_enabled: false,
+            databases: 1,
+            obeys: false,
+            is_part: false,
+        },
     };
     (command.handler)(&mut ctx, args)
 }

@@ -48,7 +48,8 @@ impl Node {
         let Some(Handler::Data(handler)) = handler else { return Err("no such command".into()) };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let (mut reply, mut effects) = (Vec::new(), Effects::default());
-        let settings = Settings { max_bulk: 1 << 20, cluster_enabled: false, databases: 2, obeys: true };
+        let settings =
+            Settings { max_bulk: 1 << 20, cluster_enabled: false, databases: 2, obeys: true, is_part: false };
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,
             db: self.db,

@@ -233,6 +233,8 @@ impl Server {
             settings.cluster_enabled = !is_one_server;
         }
         let Some(client) = self.clients.get_mut(key) else { return Ok(None) };
+        let executes = client.session.as_ref().is_some_and(|session| session.executing);
+        settings.is_part = executes;
         self.keyspace.note_touched(listens);
         let (start, db) = (client.output.len(), client.db);
         client.read_offset = self.log.data_offset();
@@ -255,7 +257,6 @@ impl Server {
             },
             args,
         );
-        let executes = client.session.as_ref().is_some_and(|session| session.executing);
         let wait = self.execution.effects.take_wait().filter(|_| !executes);
         if result.is_err() || wait.is_some() {
             client.output.truncate(start);

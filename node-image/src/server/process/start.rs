@@ -268,7 +268,7 @@ fn identity(config: &Config) -> Option<Identity> {
 
 fn data_settings(tunables: &Tunables, databases: usize) -> Settings {
     let (max_bulk, cluster_enabled) = (tunables.limits.bulk, tunables.cluster_enabled);
-    Settings { max_bulk, cluster_enabled, databases, obeys: false }
+    Settings { max_bulk, cluster_enabled, databases, obeys: false, is_part: false }
 }
 
 fn serve_health(config: &Config, shared: &Arc<Shared>) -> io::Result<()> {
