@@ -201,7 +201,7 @@ fn lastsave(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
 }
 
 fn time(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let now = server.time_for(key);
     let mut reply = server.reply(key);
     reply.array(2);
     for number in [now.as_secs(), u64::from(now.subsec_micros())] {

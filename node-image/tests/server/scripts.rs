@@ -259,3 +259,13 @@ fn a_refusal_in_a_script_counts_as_one_error() {
         assert!(client.run("INFO errorstats").contains("errorstat_OOM:count=1\\r"), "{script}");
     }
 }
+
+#[test]
+fn time_stands_still_within_a_script() {
+    let node = Process::node(&[]);
+    let script = "local first = redis.call('TIME') for i = 1, 1e4 do end return {first, redis.call('TIME')}";
+    let times = || node.run::<[[u64; 2]; 2]>(&["EVAL", script, "0"]).unwrap();
+    let (one, other) = (times(), times());
+    assert_eq!(one[0], one[1]);
+    assert_ne!(one[0], other[0]);
+}

@@ -1,6 +1,6 @@
 //! Runs scripts. Their commands run as commands of the client. Others see either all effects of a script or none.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::busy::Busy;
 use super::transactions::Session;
@@ -28,6 +28,8 @@ pub(super) struct Scripting {
     session: Option<Box<Session>>,
     /// Scripts may call `DEBUG`, and ask `CLIENT` about connections.
     may_inspect: bool,
+    /// What `TIME` has told the running script.
+    time: Option<Duration>,
 }
 
 /// The limits for a script.
@@ -55,6 +57,7 @@ struct Lent {
 
 impl Lent {
     fn take(client: &mut Client, shared: &mut Scripting) -> Self {
+        shared.time = None;
         let had_session = client.session.is_some();
         let session = client.session.get_or_insert_with(|| shared.session.take().unwrap_or_default());
         session.speaks = Some(client.protocol);
@@ -125,6 +128,16 @@ impl Server {
     /// Whether scripts may call `DEBUG`, and ask `CLIENT` about connections. Tests of scripts need that.
     pub(crate) fn let_scripts_inspect(&mut self, may: bool) {
         self.execution.scripting.may_inspect = may;
+    }
+
+    /// The time since 1970 for `TIME`. It stands still during a script, as the time for the expiry of keys does.
+    pub(crate) fn time_for(&mut self, key: ClientKey) -> Duration {
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let session = self.clients.get(key).and_then(|client| client.session.as_ref());
+        match session.is_some_and(|session| session.speaks.is_some()) {
+            true => *self.execution.scripting.time.get_or_insert_with(now),
+            false => now(),
+        }
     }
 
     /// The flags of a request. A script or a function that declares `no-writes` adds nothing to the stream, so it need
