@@ -190,3 +190,14 @@ fn invalidations_wait_behind_held_replies_and_survive_their_failure() {
     assert_eq!(direct.read(), invalidation("k"));
     shard.signal(&[1], Signal::CONT);
 }
+
+#[test]
+fn a_subscriber_in_resp2_may_redirect_to_itself() {
+    let node = Process::node(&[]);
+    let mut client = Wire::connect(&node);
+    let id = client.run("CLIENT ID");
+    assert_eq!(client.run(&format!("CLIENT TRACKING ON BCAST REDIRECT {}", &id[1..])), "+OK");
+    client.run("SUBSCRIBE __redis__:invalidate");
+    assert_eq!(Wire::connect(&node).run("SET k 1"), "+OK");
+    assert_eq!(client.read(), r#"*["message" "__redis__:invalidate" *["k"]]"#);
+}

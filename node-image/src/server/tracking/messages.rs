@@ -38,7 +38,7 @@ impl Server {
         if reply.protocol() == Protocol::Resp3 {
             reply.push(2);
             reply.bulk(b"invalidate");
-        } else if client.is_subscriber() && client.id != id {
+        } else if client.is_subscriber() && self.tracker(id).is_some_and(|it| it.redirect.is_some()) {
             reply.push(3);
             reply.bulk(b"message");
             reply.bulk(CHANNEL);
