@@ -17,6 +17,12 @@ fn add(sum: &mut u64, a: u64, b: u64) -> u64 {
     carries
 }
 
+/// Adds four words to a sum of two places, and returns the carries.
+#[inline]
+fn add_four(low: &mut u64, high: &mut u64, [a, b, c, d]: [u64; 4]) -> u64 {
+    add(high, add(low, a, b), add(low, c, d))
+}
+
 fn count(words: impl Iterator<Item = u64>) -> usize {
     words.map(|word| word.count_ones() as usize).sum()
 }
@@ -34,13 +40,14 @@ pub(super) fn ones(bytes: &[u8]) -> usize {
     let mut sixteens = 0;
     for block in blocks {
         let sums = ones.iter_mut().zip(&mut twos).zip(&mut fours).zip(&mut eights);
-        sixteens += count(sums.enumerate().map(|(column, (((ones, twos), fours), eights))| {
+        for (column, (((ones, twos), fours), eights)) in sums.enumerate() {
             let word = |row: usize| block.get(row * COLUMNS + column).copied().map_or(0, u64::from_ne_bytes);
-            let mut two = |row| add(ones, word(row), word(row + 1));
-            let mut four = |row| add(twos, two(row), two(row + 2));
-            let mut eight = |row| add(fours, four(row), four(row + 4));
-            add(eights, eight(0), eight(8))
-        }));
+            let first = add_four(ones, twos, [word(0), word(1), word(2), word(3)]);
+            let second = add_four(ones, twos, [word(4), word(5), word(6), word(7)]);
+            let third = add_four(ones, twos, [word(8), word(9), word(10), word(11)]);
+            let fourth = add_four(ones, twos, [word(12), word(13), word(14), word(15)]);
+            sixteens += add_four(fours, eights, [first, second, third, fourth]).count_ones() as usize;
+        }
     }
     let places = [eights, fours, twos, ones];
     places.into_iter().fold(sixteens, |higher, place| 2 * higher + count(place.into_iter())) + rest

@@ -9,7 +9,7 @@ use super::entry::{EntryRef, Meta};
 use super::page::{NewValue, Page};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
-use super::value::{Value, ValueRef};
+use super::value::{Kind, Str, Value, ValueRef};
 use super::{MOST_WARMED, WriteObserver};
 
 /// The slot and the hash of a key, which may not exist.
@@ -26,6 +26,13 @@ pub(super) struct Seen<'a> {
     /// Number of the current snapshot.
     pub(super) version: u32,
     pub(super) observer: Option<&'a mut Box<dyn WriteObserver>>,
+}
+
+impl Seen<'_> {
+    /// The same observer, for one more change.
+    pub(super) fn again(&mut self) -> Seen<'_> {
+        Seen { db: self.db, version: self.version, observer: self.observer.as_deref_mut() }
+    }
 }
 
 /// Tables of neighbouring slots. They are created with the first key of one of them.
@@ -204,6 +211,23 @@ impl Db {
         self.change(seen, address.slot, |table, watch| {
             table.insert(watch, address.hash, found, key, value, meta)
         })?
+    }
+
+    /// Gives a long string new bytes in the block that it has. Returns false, and changes nothing, if the entry is no such
+    /// string, or if more than its bytes would change.
+    pub(super) fn refill(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        place: Place,
+        bytes: &[u8],
+        meta: Meta,
+    ) -> bool {
+        let entry = self.slot(slot).and_then(|table| table.entry(place));
+        let refill = |value: &mut Value| Str::of_mut(value).is_some_and(|text| text.refill(bytes));
+        entry.is_some_and(|entry| Meta { expire_at: entry.expire_at, access: entry.access } == meta)
+            && self.change(seen, slot, |table, watch| table.change_object(watch, place, refill))
+                == Some(Some(true))
     }
 
     /// See [`Page::patch`].

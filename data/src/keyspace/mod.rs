@@ -359,7 +359,7 @@ impl Keyspace {
         let noted = self.memo.recall(at.db, key);
         let (tracking, random) = (self.tracking, &mut self.random);
         let Some(db) = self.dbs.get_mut(at.db).map(Option::get_or_insert_default) else { return };
-        let seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
+        let mut seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
         let address = address_of(noted, db, key);
         let place = db.place(address, key).map(|(place, _)| place);
         self.watches.touch(at.db, key, Change::written(place.is_some()));
@@ -371,6 +371,11 @@ impl Keyspace {
             }
         };
         let meta = Meta { expire_at, access };
+        if bytes.len() > entry::STRING_MAX
+            && place.is_some_and(|place| db.refill(seen.again(), address.slot, place, bytes, meta))
+        {
+            return;
+        }
         if let Some(gone) = db.insert(seen, address, place, key, NewValue::string(bytes), meta) {
             self.freer.value(gone.object, self.freer.lazily.server_del);
         }

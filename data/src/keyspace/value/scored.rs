@@ -1,5 +1,6 @@
 //! The form of a large sorted set: a row of numbered members, an index of their names, and a tree of their scores.
 
+use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -14,6 +15,8 @@ use super::tree::{self, NODE_MAX, Pair, Tree};
 
 /// Members in one piece of the row.
 const PIECE: usize = 256;
+/// About the memory of an entry in the set of vacant numbers.
+const VACANT_BYTES: usize = 8;
 /// The most members that are loaded into the processor's caches at the same time.
 const WARMED: usize = 32;
 /// A sorted set with fewer members stays in the caches by itself while it is used.
@@ -25,11 +28,15 @@ struct Member {
     score: f64,
 }
 
-/// Members, numbered from 0 without gaps. They are stored in pieces, so growth never has to move all of them at once.
+/// Members, numbered from 0. They are stored in pieces, so growth never has to move all of them at once.
 #[derive(Clone, Debug, Default)]
 struct Members {
     pieces: Vec<Vec<Member>>,
-    len: usize,
+    /// The number of places, including the vacant ones.
+    places: usize,
+    /// The numbers of removed members. To give another member such a number costs more than the removal itself, so they wait
+    /// for new members while they are few.
+    vacant: BTreeSet<u32>,
     /// Bytes that the names have in blocks of their own.
     heap: usize,
 }
@@ -49,9 +56,25 @@ impl Members {
         self.get(id).map_or(&[], |member| member.name.bytes())
     }
 
-    fn push(&mut self, member: Member) {
+    fn len(&self) -> usize {
+        self.places - self.vacant.len()
+    }
+
+    /// Adds a member, and returns its number.
+    fn add(&mut self, member: Member) -> u32 {
         self.heap += member.name.heap();
-        self.len += 1;
+        let Some(id) = self.vacant.pop_first() else {
+            self.push(member);
+            return (self.places - 1) as u32;
+        };
+        if let Some(place) = self.get_mut(id) {
+            *place = member;
+        }
+        id
+    }
+
+    fn push(&mut self, member: Member) {
+        self.places += 1;
         match self.pieces.last_mut().filter(|piece| piece.len() < PIECE) {
             Some(piece) => piece.push(member),
             None => {
@@ -63,15 +86,25 @@ impl Members {
         }
     }
 
-    /// Removes a member. The last member gets its number.
-    fn swap_remove(&mut self, id: u32) {
+    fn remove(&mut self, id: u32) {
+        let Some(member) = self.get_mut(id) else { return };
+        self.heap -= std::mem::replace(&mut member.name, Name::new(b"")).heap();
+        self.vacant.insert(id);
+    }
+
+    /// Whether more than a quarter of the places are vacant.
+    fn is_sparse(&self) -> bool {
+        self.vacant.len() * 4 > self.places
+    }
+
+    /// Gives up the last place. Its member moves to the vacant place `to`, which is the last one itself if it has none.
+    fn shorten(&mut self, to: u32) {
         let Some(last) = self.pieces.last_mut().and_then(Vec::pop) else { return };
-        self.len -= 1;
-        let gone = match self.get_mut(id) {
-            Some(place) => std::mem::replace(place, last),
-            None => last,
-        };
-        self.heap -= gone.name.heap();
+        self.places -= 1;
+        self.vacant.remove(&to);
+        if let Some(place) = self.get_mut(to) {
+            *place = last;
+        }
         if self.pieces.last().is_some_and(Vec::is_empty) {
             self.pieces.pop();
         }
@@ -84,6 +117,7 @@ impl Members {
         let first = self.pieces.first().map_or(0, Vec::capacity);
         self.pieces.capacity() * size_of::<Vec<Member>>()
             + (first + self.pieces.len().saturating_sub(1) * PIECE) * size_of::<Member>()
+            + self.vacant.len() * VACANT_BYTES
             + self.heap
     }
 }
@@ -158,7 +192,7 @@ fn is_before(members: &Members, score: f64, name: &[u8]) -> impl Fn(Pair) -> boo
 impl Scored {
     /// Number of members.
     pub(super) fn len(&self) -> usize {
-        self.members.len
+        self.members.len()
     }
 
     fn find(&self, hash: u32, name: &[u8]) -> Option<(Place, u32)> {
@@ -180,9 +214,8 @@ impl Scored {
         self.before(name);
         let hash = self.index.hash(name);
         let Some((_, id)) = self.find(hash, name) else {
-            let id = self.members.len as u32;
+            let id = self.members.add(Member { name: Name::new(name), score });
             self.removed = 0;
-            self.members.push(Member { name: Name::new(name), score });
             self.index.insert_new(hash, Handle::new(hash, id));
             self.tree.insert(is_before(&self.members, score, name), Pair::new(score, id));
             return None;
@@ -203,11 +236,15 @@ impl Scored {
         let score = self.members.get(id)?.score;
         self.tree.remove(is_before(&self.members, score, name));
         self.index.remove(place);
-        let last = (self.members.len - 1) as u32;
-        if id != last {
-            self.renumber(last, id)?;
+        self.members.remove(id);
+        while self.members.is_sparse() {
+            let last = (self.members.places - 1) as u32;
+            let to = *self.members.vacant.get(&last).or(self.members.vacant.first())?;
+            if to != last {
+                self.renumber(last, to)?;
+            }
+            self.members.shorten(to);
         }
-        self.members.swap_remove(id);
         self.removed += 1;
         if usize::from(self.removed) == WARMED {
             self.removed = 0;
@@ -216,15 +253,12 @@ impl Scored {
         Some(score)
     }
 
-    /// Loads what the next removals will need, after many in a row: the members that get the vacant numbers, and the
-    /// lowest members if the last removal took the lowest score.
+    /// After many removals in a row, loads the lowest members if the last removal took the lowest score.
     fn prepare_removals(&self, last_score: f64) {
-        let member = |id| (self, self.members.name(id));
-        warm((0..self.members.len as u32).rev().take(WARMED).map(member), true);
         let lowest: ArrayVec<Pair, WARMED> = self.tree.range(0..WARMED).collect();
         if lowest.first().is_some_and(|pair| last_score <= pair.score()) {
             self.warm_members(&lowest);
-            warm(lowest.iter().map(|pair| member(pair.id)), false);
+            warm(lowest.iter().map(|pair| (self, self.members.name(pair.id))), false);
         }
     }
 
@@ -278,7 +312,7 @@ impl Scored {
         let first = |pair: &Pair| members.name(pair.id).first().map_or(0, |byte| *byte);
         black_box(pairs.iter().fold(0, |seen, pair| seen ^ first(pair)));
         shown.show(pairs.iter().map(|pair| (pair.score(), members.name(pair.id))));
-        from < members.len
+        from < members.len()
     }
 
     /// How many members fulfil `before`, which must be true for the first members in order, and false for all others.
@@ -355,13 +389,15 @@ impl Scored {
     pub(super) fn recounted(&self) -> usize {
         let members = self.members.pieces.iter().flatten();
         let heap: usize = members.clone().map(|member| member.name.heap()).sum();
-        assert_eq!((members.count(), self.index.len()), (self.members.len, self.members.len));
+        assert_eq!((members.count(), self.index.len()), (self.members.places, self.len()));
+        assert!(!self.members.is_sparse());
         for (score, name) in self.range(0..self.len()) {
             assert_eq!(self.score(&name), Some(score));
         }
         let slots: usize = self.members.pieces.iter().map(Vec::capacity).sum();
         let pieces = self.members.pieces.capacity() * size_of::<Vec<Member>>();
-        assert_eq!(self.members.memory(), pieces + slots * size_of::<Member>() + heap);
+        let vacant = self.members.vacant.len() * VACANT_BYTES;
+        assert_eq!(self.members.memory(), pieces + slots * size_of::<Member>() + vacant + heap);
         self.memory() - self.index.memory() + self.index.recounted() - self.tree.memory()
             + self.tree.recounted()
     }

@@ -102,6 +102,20 @@ impl Str {
         *self = Self::new(bytes);
     }
 
+    /// Like [`Str::set`], in the block that the string has. Returns false, and changes nothing, if the new bytes do not fit
+    /// it well.
+    pub(in crate::keyspace) fn refill(&mut self, bytes: &[u8]) -> bool {
+        let Bytes::Own(own) = &mut self.bytes else { return false };
+        let fits =
+            (bytes.len()..=bytes.len() + bytes.len() / 16).contains(&own.capacity()) && bytes.len() < LONG;
+        if fits {
+            own.clear();
+            own.extend_from_slice(bytes);
+            self.edited = false;
+        }
+        fits
+    }
+
     /// Adds bytes at its end.
     pub fn append(&mut self, bytes: &[u8]) {
         self.bytes.edit(|own| own.extend_from_slice(bytes));

@@ -388,3 +388,12 @@ fn a_large_sorted_set_keeps_its_order_while_it_is_drained() {
     }
     assert_eq!(set.memory(), set.recounted());
 }
+
+#[test]
+fn a_string_keeps_its_block_only_for_bytes_that_fill_it() {
+    let mut text = Str::with_history(&[1; 1000], true);
+    assert!(!text.refill(&[2; 1001]) && !text.refill(&[2; 900]));
+    assert_eq!((text.bytes(), text.is_edited()), (&[1; 1000][..], true));
+    assert!(text.refill(&[3; 990]));
+    assert_eq!((text.bytes(), text.is_edited(), text.memory()), (&[3; 990][..], false, 1000));
+}
