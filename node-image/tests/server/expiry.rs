@@ -115,9 +115,13 @@ fn a_writable_replica_removes_its_own_expired_keys_and_not_those_of_its_master()
     expect(&master, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nMSETEX 1 theirs 1 PXAT 1 -> :1");
     let mut client = Wire::connect(&replica);
     until("the replica has the key", || client.run("DBSIZE") == ":1");
+    // A write that only reads a key of the master, or leaves its time alone, does not make it the replica's.
+    expect(&master, "SET source 1 EX 100000 -> +OK");
+    until("the replica has that key, too", || client.run("DBSIZE") == ":2");
+    expect(&replica, "BITOP OR none theirs -> :0\nSET source 2 NX -> $-1\nINCR source -> :2");
     expect(&replica, "SET own 1 PX 1 -> +OK\nSET lasting 1 EX 100000 -> +OK");
     until("its own key is removed", || replica.info("expired_keys") == "1");
-    assert_eq!((client.run("DBSIZE"), replica.info("slave_expires_tracked_keys")), (":2".into(), "1".into()));
+    assert_eq!((client.run("DBSIZE"), replica.info("slave_expires_tracked_keys")), (":3".into(), "1".into()));
 }
 
 #[test]

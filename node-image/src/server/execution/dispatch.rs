@@ -173,6 +173,11 @@ impl Server {
                 if self.keyspace.tuning().imports {
                     self.adapt_expiry(key, spec);
                 }
+                let is_local =
+                    self.keyspace.expiry_mode() == ExpiryMode::Hide && spec.flags.contains(Flags::WRITE);
+                if is_local {
+                    self.begin_local_write(key, spec, args);
+                }
                 let untouched =
                     spec.name != "touch" && self.clients.get(key).is_some_and(|client| client.no_touch);
                 self.keyspace.set_untouched(untouched);
@@ -182,8 +187,8 @@ impl Server {
                     self.stats.lookups.add(before, self.keyspace.lookups());
                 }
                 self.keyspace.set_untouched(false);
-                if self.keyspace.expiry_mode() == ExpiryMode::Hide && spec.flags.contains(Flags::WRITE) {
-                    self.note_local_write(key, spec, args);
+                if is_local {
+                    self.end_local_write();
                 }
                 result.map(|wait| {
                     if let Some(wait) = wait {

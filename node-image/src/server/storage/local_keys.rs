@@ -1,7 +1,7 @@
 //! Keys that clients of a writable replica have given a time to live. The master does not know of that, so the replica
 //! removes them itself.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::command::{Args, CommandSpec};
@@ -14,30 +14,37 @@ const CHECKED: usize = 1000;
 /// A database and a key.
 type Name = (usize, Box<[u8]>);
 
-/// The keys, and the one that was checked last.
+/// The keys, and how far they were checked.
 #[derive(Debug, Default)]
 pub(super) struct LocalKeys {
-    names: BTreeSet<Name>,
+    /// Each key with the time that it was given here. With another time it is the master's again.
+    names: BTreeMap<Name, u64>,
     last: Option<Name>,
+    /// The keys of the write that runs, with their times before it.
+    named: Vec<(Name, u64)>,
 }
 
 impl LocalKeys {
-    /// Calls `visit` for the next `count` keys, and forgets those that have no time to live afterwards.
+    /// Calls `visit` for those of the next `count` keys that still have their time, and forgets the others.
     fn sweep(&mut self, keyspace: &mut Keyspace, count: usize, visit: impl Fn(&mut Keyspace, &Name)) {
         let from = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let next: Vec<Name> = self.names.range((from, Bound::Unbounded)).take(count).cloned().collect();
-        for name in &next {
-            visit(keyspace, name);
-            if !expires(keyspace, name) {
+        let next = self.names.range((from, Bound::Unbounded)).take(count);
+        let next: Vec<(Name, u64)> = next.map(|(name, time)| (name.clone(), *time)).collect();
+        for (name, time) in &next {
+            if expiry(keyspace, name) == *time {
+                visit(keyspace, name);
+            }
+            if expiry(keyspace, name) != *time {
                 self.names.remove(name);
             }
         }
-        self.last = next.into_iter().nth(count - 1);
+        self.last = next.into_iter().nth(count - 1).map(|(name, _)| name);
     }
 }
 
-fn expires(keyspace: &Keyspace, (db, key): &Name) -> bool {
-    keyspace.peek(At { db: *db, now: 0 }, key).is_some_and(|entry| entry.expire_at != 0)
+/// When a key expires; 0 if it does not, or is missing.
+fn expiry(keyspace: &Keyspace, (db, key): &Name) -> u64 {
+    keyspace.peek(At { db: *db, now: 0 }, key).map_or(0, |entry| entry.expire_at)
 }
 
 impl Server {
@@ -46,16 +53,31 @@ impl Server {
         self.storage.local_keys.names.len()
     }
 
-    /// Remembers the keys of a write that a client has sent to a replica, if they expire.
+    /// Records when the keys of a write expire, before a replica runs it for a client.
     #[cold]
-    pub(in crate::server) fn note_local_write(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
+    pub(in crate::server) fn begin_local_write(
+        &mut self,
+        key: ClientKey,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) {
         let Some(client) = self.clients.get(key).filter(|_| self.replication.link().is_some()) else {
             return;
         };
-        let local = &mut self.storage.local_keys;
         for index in spec.keys.positions(args) {
-            let name = (client.db, args.at(index).into());
-            if expires(&self.keyspace, &name) && local.names.insert(name) {
+            let name: Name = (client.db, args.at(index).into());
+            let time = expiry(&self.keyspace, &name);
+            self.storage.local_keys.named.push((name, time));
+        }
+    }
+
+    /// Remembers the keys to which that write has given a time. Those that it only read stay the master's.
+    #[cold]
+    pub(in crate::server) fn end_local_write(&mut self) {
+        let local = &mut self.storage.local_keys;
+        for (name, before) in std::mem::take(&mut local.named) {
+            let time = expiry(&self.keyspace, &name);
+            if time != 0 && time != before && local.names.insert(name, time).is_none() {
                 // Keys that are gone are forgotten faster than new ones come.
                 local.sweep(&mut self.keyspace, 2, |_, _| {});
             }
