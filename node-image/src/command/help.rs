@@ -64,6 +64,8 @@ pub(super) const CLIENT: &[&str] = &[
     "    Protect current client connection from eviction.",
     "NO-TOUCH (ON|OFF)",
     "    Will not touch LRU/LFU stats when this mode is on.",
+    "IMPORT-SOURCE (ON|OFF)",
+    "    Let the connection see expired keys while import-mode is on.",
 ];
 
 pub(super) const CLUSTER: &[&str] = &[

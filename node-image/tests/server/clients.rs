@@ -203,6 +203,8 @@ const LATER: &[&str] = &[
     "    Set client meta attr. Options are:",
     "    * LIB-NAME: the client lib name.",
     "    * LIB-VER: the client lib version.",
+    "IMPORT-SOURCE (ON|OFF)",
+    "    Let the connection see expired keys while import-mode is on.",
     "NO-TOUCH (ON|OFF)",
     "    Will not touch LRU/LFU stats when this mode is on.",
     "MYSHARDID",
