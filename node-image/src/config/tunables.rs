@@ -110,7 +110,7 @@ pub struct Tunables {
     pub tracking: Tracking,
     /// Which removals free memory on a separate thread.
     pub lazily: LazyFree,
-    /// `busy-reply-threshold`: how long a script may run if it writes nothing; `None` for no limit.
+    /// `busy-reply-threshold`: after how long a script lets other clients be answered; `None` for never.
     pub longest_script: Option<Duration>,
     /// Which commands are timed and logged as slow.
     pub slow: Timing,

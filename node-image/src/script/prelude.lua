@@ -120,6 +120,10 @@ local globals = {
   end,
   xpcall = function(call, handle)
     return settle(xpcall(call, function(problem)
+      -- Nothing could stop a handler of the error that stops the script: Lua calls no hook within a hook.
+      if host.is_over() then
+        return problem
+      end
       return handle(readable(problem))
     end))
   end,

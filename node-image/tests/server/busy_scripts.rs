@@ -104,6 +104,22 @@ fn nobody_sees_the_writes_of_a_script_before_its_end() {
 }
 
 #[test]
+fn the_client_of_a_script_is_not_evicted_halfway() {
+    let node = node(&["--maxmemory-clients", "1mb"]);
+    let script = "redis.call('SET', 'a', 1) while redis.call('INFO', 'stats'):find('evicted_clients:0') do end \
+        redis.call('SET', 'b', 2)";
+    let mut caller = Wire::connect(&node);
+    caller.send(&["EVAL", script, "0", &"x".repeat(400_000)]);
+    let mut other = when_busy(&node);
+    // Each of these takes less memory than the caller.
+    let unfinished = [&b"*2\r\n$4\r\nECHO\r\n$100000\r\n"[..], &[b'x'; 60_000]].concat();
+    let mut crowd = [(); 24].map(|()| Wire::connect(&node));
+    crowd.iter_mut().for_each(|client| client.send_bytes(&unfinished));
+    until("the script has ended", || other.run("PING") == "+PONG");
+    assert_eq!(other.run("MGET a b"), r#"*["1" "2"]"#);
+}
+
+#[test]
 fn a_shutdown_keeps_no_part_of_a_script() {
     for writes in ["", "redis.call('SET', 'k', 'half') redis.call('SET', 'other', 'half')"] {
         let mut node = node(&["--appendonly", "yes"]);

@@ -255,7 +255,12 @@ fn a_refusal_in_a_script_counts_as_one_error() {
         node.run::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
         let mut client = crate::support::wire::Wire::connect(&node);
         client.send(&["EVAL", script, "0"]);
-        client.read();
+        let failed = format!("failed_calls={}", u8::from(client.read().starts_with('-')));
+        let stats: String = node.run(&["INFO", "commandstats"]).unwrap();
+        assert!(
+            stats.lines().any(|line| line.starts_with("cmdstat_eval:") && line.contains(&failed)),
+            "{script}"
+        );
         assert!(client.run("INFO errorstats").contains("errorstat_OOM:count=1\\r"), "{script}");
     }
 }

@@ -25,6 +25,7 @@ fn whatever_takes_too_long_is_stopped() {
         "return string.find(string.rep('(', 1e6), '%b()')",
         "return string.find(string.rep('a', 1e6), '[' .. string.rep('b', 1e6) .. 'a]*c')",
         "return table.insert({}, -2^31, 1)",
+        "xpcall(function() while true do end end, function() while true do end end)",
         "local t = {} for i = 1, 2e6 do t[i] = i % 1000 end while true do table.sort(t) end",
         "local t = {} for i = 1, 2e6 do t[i] = i end for i = 1, 2e6 do t[i] = nil end while true do next(t) end",
         "local s = string.rep('x', 1e7) local kept = s .. 'y' while true do local same = s .. 'y' end",

@@ -118,9 +118,15 @@ impl Server {
         });
         let mut largest: Vec<_> = evictable.map(|(key, client)| (client.counted.1, key)).collect();
         largest.sort_unstable_by(|a, b| b.cmp(a));
+        let mut limit = limit;
         for (bytes, key) in largest {
             if self.clients.totals().bounded() <= limit {
                 break;
+            }
+            // A running script needs its client. That is evicted afterwards, and nobody else in its place.
+            if self.awaits_script(key) {
+                limit = limit.saturating_add(bytes);
+                continue;
             }
             if let Some(client) = self.clients.get(key) {
                 crate::notice!("Evicting client: {} takes {bytes} bytes", client.peer);

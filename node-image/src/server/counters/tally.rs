@@ -229,6 +229,8 @@ impl Tally {
             Some([b'-', text @ ..]) if none_yet => self.error(&String::from_utf8_lossy(text)),
             Some(_) => {}
         }
+        // The script has failed only if its own reply is an error.
+        self.errors_before = self.total_errors.wrapping_sub(matches!(reply, Some([b'-', ..])).into());
     }
 
     /// How many errors were sent.

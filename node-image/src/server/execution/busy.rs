@@ -76,7 +76,7 @@ pub(super) struct Busy {
     ran: Duration,
     /// Why the script is to stop.
     stop: Option<&'static str>,
-    /// The clients that wait until the script ends, each with what it was waiting for before.
+    /// The clients that wait until the script ends, in the order of their keys, each with what it was waiting for before.
     aside: Vec<(ClientKey, Option<Blocked>)>,
     /// How many errors other clients have got.
     errors: u64,
@@ -112,6 +112,12 @@ impl Server {
     #[inline]
     pub(in crate::server) fn is_busy(&self) -> bool {
         self.execution.interlude.busy.is_some()
+    }
+
+    /// Whether a client is set aside until a script ends. It must not be closed before that.
+    pub(in crate::server) fn awaits_script(&self, key: ClientKey) -> bool {
+        let busy = self.execution.interlude.busy.as_ref();
+        busy.is_some_and(|busy| busy.aside.binary_search_by_key(&key.0, |(key, _)| key.0).is_ok())
     }
 
     /// Called when the append-only file has got all of the stream.
