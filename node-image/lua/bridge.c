@@ -228,5 +228,6 @@ int kv_run (lua_State *L, const Kit *kit, int program, int passes, int seed) {
   L->top += 2;
   cover_stack(L);
   seed_random(L, seed);
+  resethookcount(L);
   return luaD_pcall(L, start, &arguments, savestack(L, first + 1), savestack(L, first)) == 0;
 }

@@ -75,7 +75,7 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
             }
             Some(Item::Number(number)) => {
                 match number as i64 {
-                    whole if whole as f64 == number && whole != 0 && whole.unsigned_abs() < 1 << 53 => {
+                    whole if whole as f64 == number && whole.unsigned_abs() < 1 << 53 => {
                         digits.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
                     }
                     _ => digits.extend_from_slice(format_float(number).as_bytes()),

@@ -35,6 +35,15 @@ fn what_a_script_gets_and_returns() {
 }
 
 #[test]
+fn minus_zero_is_an_integer_for_commands() {
+    let check: &mut Call<'_> = &mut |words, _| {
+        assert_eq!(words[1], b"0");
+        Ok(Called { reply: b":1\r\n".to_vec(), wrote: false })
+    };
+    eval_with("return redis.call('echo', math.ceil(-0.3))", check).unwrap();
+}
+
+#[test]
 fn one_script_changes_nothing_for_the_next() {
     let mut scripts = Scripts::new().unwrap();
     let mut run = |text: &str| {

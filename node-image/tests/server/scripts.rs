@@ -266,11 +266,14 @@ fn a_refusal_in_a_script_counts_as_one_error() {
 }
 
 #[test]
-fn time_stands_still_within_a_script() {
-    let node = Process::node(&[]);
+fn time_stands_still_within_a_script_unless_it_waits() {
+    let node = Process::node(&["--busy-reply-threshold", "0"]);
     let script = "local first = redis.call('TIME') for i = 1, 1e4 do end return {first, redis.call('TIME')}";
     let times = || node.run::<[[u64; 2]; 2]>(&["EVAL", script, "0"]).unwrap();
     let (one, other) = (times(), times());
     assert_eq!(one[0], one[1]);
     assert_ne!(one[0], other[0]);
+    let waits = "local first = redis.call('TIME')[2] \
+        for i = 1, 1000 do if redis.call('TIME')[2] ~= first then return 1 end end return 0";
+    assert_eq!(node.run::<i64>(&["EVAL", waits, "0"]).unwrap(), 1);
 }

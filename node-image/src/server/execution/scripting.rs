@@ -130,7 +130,8 @@ impl Server {
         self.execution.scripting.may_inspect = may;
     }
 
-    /// The time since 1970 for `TIME`. It stands still during a script, as the time for the expiry of keys does.
+    /// The time since 1970 for `TIME`. It stands still during a short script, as the time for the expiry of keys does.
+    /// In a longer one it moves on every hundred commands or so, so that a script which waits for it ends.
     pub(crate) fn time_for(&mut self, key: ClientKey) -> Duration {
         let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let session = self.clients.get(key).and_then(|client| client.session.as_ref());
@@ -286,6 +287,7 @@ impl Host for Run<'_> {
     }
 
     fn attend(&mut self, ran: Duration) -> Option<&'static str> {
+        self.server.execution.scripting.time = None;
         self.server.tunables.longest_script.filter(|threshold| ran >= *threshold)?;
         if !self.server.is_busy() {
             self.server.begin_busy(self.key, Busy::new(self.request, self.is_function), ran);
