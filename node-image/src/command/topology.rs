@@ -362,6 +362,9 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
         }
         (b"migrating", 5) => {
             let target = other()?;
+            if target == me {
+                return Err(CommandError::text("ERR Target node is myself"));
+            }
             revise(server, |roster| roster.set_open(slot, Some(Open::Migrating(target))))
         }
         (b"importing", 5) if owns => {

@@ -327,6 +327,10 @@ fn keys_of_a_slot_that_moves_are_found_where_they_are() {
     let (slot, port) = (key_slot(b"t").to_string(), b.port);
     let mut wire = Wire::connect(&a);
     wire.run("MSET {t}1 x {t}2 y");
+    assert_eq!(
+        wire.run(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", id(&a))),
+        "-ERR Target node is myself"
+    );
     let () = a.run(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &id(&b)]).unwrap();
     let () = b.run(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &id(&a)]).unwrap();
     let ask = format!("-ASK {slot} 127.0.0.1:{port}");
