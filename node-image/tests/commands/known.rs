@@ -40,6 +40,10 @@ const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
     (Redis8, "SET", "XX", "", "-ERR syntax error"),
     (Redis8, "SCAN", "TYPE", "", "-ERR unknown type name"),
     (Redis8, "", "", "", "-ERR invalid cursor"),
+    // It refuses an option that is repeated, and looks for the stream before it reads IDs.
+    (Redis8, "HSETEX", "", "-ERR Only one of", ""),
+    (Redis8, "XDELEX", "", "*[:-1", "-ERR Invalid stream ID"),
+    (Redis8, "XACKDEL", "", "*[:-1", "-ERR Invalid stream ID"),
     // It has more fields, and does not record the gaps that trimming with ACKED leaves.
     (Redis8, "XINFO", "STREAM", "", ""),
 ];
@@ -79,6 +83,8 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
         "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),
         // Valkey overlooks places in a polygon that reaches around more than half of the earth.
         "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 180.0,
+        // The lowest index overflows in Valkey, and then means an element.
+        "LSET" | "LINDEX" => command.get(2).is_some_and(|index| parse_i64(index) == Some(i64::MIN)),
         // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
         _ if name.starts_with('Z') && name.contains("RANGE") => {
             command.windows(2).any(|pair| pair[0] == b"LIMIT" && pair[1].starts_with(b"-"))
