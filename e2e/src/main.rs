@@ -148,7 +148,7 @@ enum Bench {
     },
     /// One node beside Valkey (KV_PEER: the path of its server).
     Peer {
-        /// Only rows whose name contains this, in any case.
+        /// Only rows whose name contains this, in any case; `commands` is the table of commands.
         #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
         rows: String,
         /// Pairs of runs of each row, half as many of the long ones [default: 5, quick 2]

@@ -44,6 +44,12 @@ fn throughput_of_elements_is_measured() {
 }
 
 #[test]
+fn commands_are_measured_on_their_data() {
+    runs("geosearch", 1, "GEOSEARCH");
+    runs("limits a rate", 1, "EVAL");
+}
+
+#[test]
 fn memory_of_keys_and_elements_is_measured() {
     runs("value, ttl", 1, "memory");
     runs("sorted set of 100", 1, "memory");

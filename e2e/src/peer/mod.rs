@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 use crate::cluster::{Error, Programs, Result};
 
 mod client;
+mod commands;
 mod connections;
 mod latency;
 mod memory;
@@ -73,6 +74,7 @@ fn scenarios(scale: Scale) -> Vec<Box<dyn Scenario>> {
     all.extend([false, true].map(|files| Box::new(moves::Moves::of(scale, files)) as Box<dyn Scenario>));
     all.push(Box::new(latency::Latency::default()));
     all.push(Box::new(connections::Connections::of(scale)));
+    all.extend(commands::all().into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
     all
 }
 
@@ -96,14 +98,14 @@ impl Bench {
     }
 
     /// Measures the rows whose name contains `pattern`, in any case, by so many pairs of runs; the long ones take half
-    /// as many. It blocks for minutes, and keeps this thread on the core of the clients.
+    /// as many. The pattern `commands` stands for the table of commands. It blocks for minutes, and keeps this thread on the core of the clients.
     ///
     /// # Errors
     /// If a program fails, or no row is so called.
     pub fn run(&self, pattern: &str, rounds: usize) -> Result<Vec<Measured>> {
         pin_to(&[CLIENT_CORE])?;
         let pattern = pattern.to_lowercase();
-        let wanted = |row: &Row| row.name.to_lowercase().contains(&pattern);
+        let wanted = |row: &Row| row.is_called(&pattern);
         let mut measured = Vec::new();
         for scenario in scenarios(self.scale) {
             if scenario.rows().iter().any(wanted) {

@@ -1,6 +1,10 @@
 //! What the kernel tells of a process.
 
 use std::fs;
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
 
 use crate::cluster::{Error, Result};
 
@@ -12,8 +16,9 @@ const TICKS: f64 = 100.0;
 /// # Errors
 /// If there is no such process.
 pub fn cpu_s(pid: u32) -> Result<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    cpu_ticks(&text).map(|ticks| ticks as f64 / TICKS).ok_or_else(|| unreadable(pid, "stat"))
+    let process = Pid::from_raw(pid.cast_signed());
+    let time = clock_getcpuclockid(process).and_then(ClockId::now).map_err(std::io::Error::from)?;
+    Ok(Duration::from(time).as_secs_f64())
 }
 
 /// Seconds of processor time of the thread that a process began with.

@@ -67,13 +67,27 @@ pub struct Row {
     pub name: String,
     unit: Unit,
     goal: Goal,
+    /// Whether it belongs to the table of commands.
+    is_command: bool,
 }
 
 impl Row {
     /// A row.
     #[must_use]
     pub fn new(name: impl Into<String>, unit: Unit, goal: Goal) -> Self {
-        Self { name: name.into(), unit, goal }
+        Self { name: name.into(), unit, goal, is_command: false }
+    }
+
+    /// This row, in the table of commands.
+    #[must_use]
+    pub fn among_commands(self) -> Self {
+        Self { is_command: true, ..self }
+    }
+
+    /// Whether a pattern in lower case asks for this row.
+    #[must_use]
+    pub fn is_called(&self, pattern: &str) -> bool {
+        self.name.to_lowercase().contains(pattern) || (self.is_command && pattern == "commands")
     }
 
     fn goal(&self) -> String {
@@ -171,10 +185,33 @@ pub fn section(machine: &str, ours: &str, peer: &str, measured: &[Measured]) -> 
         super::CLIENT_CORE,
         super::throughput::CONNECTIONS,
     );
-    for one in measured {
+    let (commands, others): (Vec<_>, Vec<_>) = measured.iter().partition(|one| one.row.is_command);
+    for one in others {
         let _ = writeln!(text, "{}", one.line());
     }
+    if !commands.is_empty() {
+        text.push_str(&table_of_commands(ours, peer, &commands));
+    }
     text.push_str("\nTo repeat it: `make bench`.\n");
+    text
+}
+
+fn table_of_commands(ours: &str, peer: &str, commands: &[&Measured]) -> String {
+    let ratios: Vec<f64> = commands.iter().filter_map(|one| one.ratio()).collect();
+    let Spread { median, min, .. } = Spread::of(&ratios);
+    let mut text = format!(
+        "\n### Commands\n\n\
+         Requests that a server answers in a second of its own processor time, at pipeline {}. Keys and elements are drawn at random \
+         from 100,000 unless the row says otherwise. The median of the {} ratios is {}, the lowest {}.\n\n\
+         | | {ours} | {peer} | ratio | goal | reached |\n|---|---|---|---|---|---|\n",
+        super::commands::PIPELINE,
+        ratios.len(),
+        times(median),
+        times(min),
+    );
+    for one in commands {
+        let _ = writeln!(text, "{}", one.line());
+    }
     text
 }
 

@@ -14,9 +14,6 @@ const STRING: usize = 64;
 /// Bytes of an element.
 const ELEMENT: usize = 8;
 
-/// The script that `EVAL` stands for, which reads a key, as a client sends it.
-const SCRIPT: [&str; 4] = ["EVAL", "return redis.call('GET', KEYS[1])", "1", "key"];
-
 /// A load generator.
 #[derive(Clone, Debug)]
 pub struct Generator(PathBuf);
@@ -24,7 +21,7 @@ pub struct Generator(PathBuf);
 /// What a generator is to do.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// One of the generator's tests, or `EVAL`.
+    /// One of the generator's tests.
     pub command: &'static str,
     /// Requests in all.
     pub requests: usize,
@@ -44,12 +41,17 @@ impl Load {
         Self { command, requests, pipeline, bytes: STRING, keys: scale.served_keys }
     }
 
+    /// The requests that are sent: the generator knows whole pipelines only.
+    fn requests(&self) -> usize {
+        self.requests.next_multiple_of(CONNECTIONS * self.pipeline)
+    }
+
     fn arguments(&self, server: &Server) -> Vec<String> {
         let address = server.address;
         let numbers = [
             ("-p", usize::from(address.port())),
             ("-c", CONNECTIONS),
-            ("-n", self.requests),
+            ("-n", self.requests()),
             ("-P", self.pipeline),
             ("-d", self.bytes),
             ("-r", self.keys),
@@ -57,11 +59,12 @@ impl Load {
         let mut all = vec!["-h".into(), address.ip().to_string()];
         all.extend(numbers.into_iter().flat_map(|(name, number)| [name.to_owned(), number.to_string()]));
         all.push("--csv".into());
-        match self.command {
-            "EVAL" => all.extend(SCRIPT.map(str::to_owned)),
-            command => all.extend(["-t".into(), command.to_lowercase()]),
-        }
         all
+    }
+
+    /// The arguments that choose the generator's test.
+    fn test(&self) -> [String; 2] {
+        ["-t".into(), self.command.to_lowercase()]
     }
 }
 
@@ -89,9 +92,17 @@ impl Generator {
     /// # Errors
     /// If the generator fails, or says nothing that we understand.
     pub fn run(&self, server: &Server, load: &Load) -> Result<Ran> {
+        self.send(server, load, &load.test())
+    }
+
+    /// Like [`Generator::run`], with this request in place of the load's test.
+    ///
+    /// # Errors
+    /// Also if the server answers with an error.
+    pub fn send(&self, server: &Server, load: &Load, request: &[String]) -> Result<Ran> {
         let (before, before_main) =
             (process::cpu_s(server.pid())?, process::main_thread_cpu_s(server.pid())?);
-        let output = on_cores(&[CLIENT_CORE], &self.0).args(load.arguments(server)).output()?;
+        let output = on_cores(&[CLIENT_CORE], &self.0).args(load.arguments(server)).args(request).output()?;
         let cpu_s = process::cpu_s(server.pid())? - before;
         let main_s = process::main_thread_cpu_s(server.pid())? - before_main;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -99,7 +110,7 @@ impl Generator {
             command: self.0.display().to_string(),
             output: format!("{text}{}", String::from_utf8_lossy(&output.stderr)),
         })?;
-        let each_us = |seconds: f64| seconds * 1e6 / load.requests as f64;
+        let each_us = |seconds: f64| seconds * 1e6 / load.requests() as f64;
         Ok(Ran { per_s, cpu_us: each_us(cpu_s), main_us: each_us(main_s) })
     }
 
@@ -109,7 +120,7 @@ impl Generator {
     /// If the generator cannot be started.
     pub fn start(&self, server: &Server, load: &Load) -> Result<Process> {
         Process::on_cores(&[CLIENT_CORE], Path::new("nice"), |command| {
-            command.args(["-n", "19"]).arg(&self.0).args(load.arguments(server));
+            command.args(["-n", "19"]).arg(&self.0).args(load.arguments(server)).args(load.test());
             command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         })
     }
@@ -140,8 +151,7 @@ pub(super) fn all() -> Vec<Throughput> {
         .flat_map(|(pipeline, goal)| ["SET", "GET"].map(|command| Throughput { command, pipeline, goal }));
     let elements =
         ["HSET", "ZADD", "LPUSH", "SADD"].map(|command| Throughput { command, pipeline: 16, goal: 1.2 });
-    let scripts = [1, 16].map(|pipeline| Throughput { command: "EVAL", pipeline, goal: 1.0 });
-    strings.chain(elements).chain(scripts).collect()
+    strings.chain(elements).collect()
 }
 
 impl Throughput {
