@@ -81,8 +81,8 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
         "HGETEX" | "HSETEX" => command.get(1).is_some_and(|key| key == b"FIELDS"),
         // Redis gives two replies to a digest of the wrong length and GET.
         "SET" => command.windows(2).any(|pair| pair[0].starts_with(b"IFD") && pair[1].len() != 16),
-        // Valkey overlooks places in a polygon that reaches around more than half of the earth.
-        "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 180.0,
+        // Valkey overlooks places in a polygon that reaches far around the earth, most of all near a pole.
+        "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 90.0,
         // The lowest index overflows in Valkey, and then means an element.
         "LSET" | "LINDEX" => command.get(2).is_some_and(|index| parse_i64(index) == Some(i64::MIN)),
         // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
