@@ -31,6 +31,10 @@ pub fn key_slot(key: &[u8]) -> Slot {
 /// key.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
+    // Most keys have no tag. A loop without an early exit looks at many bytes at a time.
+    if key.iter().fold(0, |found, &b| found | u8::from(b == b'{')) == 0 {
+        return key;
+    }
     let tag = key.iter().position(|&b| b == b'{').and_then(|open| {
         let rest = key.get(open + 1..)?;
         let close = rest.iter().position(|&b| b == b'}')?;

@@ -318,7 +318,7 @@ impl Run<'_> {
             return refuse("ERR Wrong number of args calling command from script");
         }
         let (server, asked) = (&mut *self.server, as_asked(spec, args));
-        if !may_run_in_scripts(asked) && !(server.execution.scripting.may_inspect && inspects(asked)) {
+        if !(may_run_in_scripts(asked) || server.execution.scripting.may_inspect && inspects(asked)) {
             return refuse("ERR This Valkey command is not allowed from script");
         }
         server.permit(self.key, (asked, args), Moment::Script)?;
