@@ -114,7 +114,7 @@ fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (
 	scripts/fuzz
 
 .PHONY: bench
-bench: build ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in 3 minutes, print only)
+bench: build ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in some minutes, print only)
 	eval "$$(scripts/tools $(TOOLS) jq)"
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER

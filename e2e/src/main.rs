@@ -154,7 +154,7 @@ enum Bench {
         /// Pairs of runs of each row, half as many of the long ones [default: 5, quick 2]
         #[arg(long)]
         rounds: Option<usize>,
-        /// Do less, in three minutes.
+        /// Do less, in some minutes.
         #[arg(long)]
         quick: bool,
         /// A document whose marked section is replaced by the whole table.

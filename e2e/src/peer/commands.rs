@@ -134,7 +134,7 @@ pub(super) fn all() -> Vec<Command> {
         row("`ZSCORE`, 1M members", Sorted, "ZSCORE key e:#", 1),
         ahead(2.5, row("`ZRANK`, 1M members", Sorted, "ZRANK key e:#", 3)),
         row("`ZINCRBY`, 1M members", Sorted, "ZINCRBY key 1000 e:#", 5),
-        row("`ZPOPMIN`, 1M members", Sorted, "ZPOPMIN key", 2),
+        row("`ZPOPMIN` of up to a fifth of 1M members", Sorted, "ZPOPMIN key", 2),
         row("`ZRANGE` of 100, 1M members", Sorted, "ZRANGE key 5000 5099", 8),
         ahead(3.0, row("`ZRANGE` of 1,000, 1M members", Sorted, "ZRANGE key 5000 5999", 60)),
         row(

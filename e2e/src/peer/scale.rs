@@ -45,7 +45,7 @@ impl Scale {
         idle: 10_000,
     };
 
-    /// For a look: all rows in three minutes. A smaller snapshot than the full one's; keys and elements are as many,
+    /// For a look: all rows in some minutes. A smaller snapshot than the full one's; keys and elements are as many,
     /// because the fill of a table depends on their number.
     pub const QUICK: Self = Self {
         requests: 50_000,

@@ -1,0 +1,119 @@
+//! Changes of an entry where it is. If the entry becomes longer, the entries behind it move; if it becomes shorter, its end
+//! becomes garbage. Every entry keeps its index.
+
+use super::{Full, GROUP, LANES, NewValue, Page};
+use crate::keyspace::entry::{Head, Meta, STRING_MAX};
+
+impl Page {
+    /// Replaces a string by another one where the entry is. Returns false, and changes nothing, if one of both values
+    /// belongs beside the page.
+    ///
+    /// # Errors
+    /// If the page would be too large.
+    #[inline]
+    pub(in crate::keyspace) fn overwrite(
+        &mut self,
+        index: usize,
+        key: &[u8],
+        value: &NewValue<'_>,
+        meta: Meta,
+    ) -> Result<bool, Full> {
+        let old = self.head(index).filter(|head| head.object_index().is_none());
+        let (Some(old), NewValue::Inline { bytes, edited }) = (old, value) else { return Ok(false) };
+        let new = Head::string(key, bytes.len(), *edited, meta);
+        self.reshape(index, (&old, &new), |entry| {
+            let (key_place, rest) = new.write(entry)?.split_at_mut_checked(key.len())?;
+            if new.len() != old.len() {
+                key_place.copy_from_slice(key);
+            }
+            rest.get_mut(..bytes.len())?.copy_from_slice(bytes);
+            Some(())
+        })?;
+        Ok(true)
+    }
+
+    /// Overwrites a string from `offset` on, like `SETRANGE`. Returns false, and changes nothing, if the value is
+    /// beside the page or would no longer fit into it.
+    pub(in crate::keyspace) fn patch(&mut self, index: usize, offset: usize, bytes: &[u8]) -> bool {
+        let Some(old) = self.head(index).filter(|head| head.object_index().is_none()) else { return false };
+        let (before, end) = (old.entry_len() - old.len() - old.key_len(), offset + bytes.len());
+        if end > STRING_MAX {
+            return false;
+        }
+        let new = old.edited(before.max(end));
+        let fill = |entry: &mut [u8]| {
+            if new.len() != old.len() {
+                entry.copy_within(old.len()..old.entry_len(), new.len());
+            }
+            let value = new.write(entry)?.get_mut(new.key_len()..)?;
+            value.get_mut(before..offset).into_iter().for_each(|gap| gap.fill(0));
+            value.get_mut(offset..end)?.copy_from_slice(bytes);
+            Some(())
+        };
+        self.reshape(index, (&old, &new), fill).is_ok()
+    }
+
+    /// Sets when an entry expires (0: never).
+    ///
+    /// # Errors
+    /// If the page would be too large.
+    pub(in crate::keyspace) fn set_expire(&mut self, index: usize, expire_at: u64) -> Result<(), Full> {
+        self.change_head(index, |head| head.expiring(expire_at))
+    }
+
+    /// Sets the record of use of an entry. Returns `None` if there is no room for a first record.
+    pub(in crate::keyspace) fn set_access(&mut self, index: usize, access: u32) -> Option<()> {
+        self.change_head(index, |head| head.accessed(access)).ok()
+    }
+
+    /// Gives an entry another head for the same key and value.
+    fn change_head(&mut self, index: usize, change: impl FnOnce(Head) -> Head) -> Result<(), Full> {
+        let Some(old) = self.head(index) else { return Ok(()) };
+        let new = change(old);
+        self.reshape(index, (&old, &new), |entry| {
+            if new.len() != old.len() {
+                entry.copy_within(old.len()..old.entry_len(), new.len());
+            }
+            new.write(entry).map(drop)
+        })
+    }
+
+    /// Replaces the head of an entry. `fill` gets the entry's bytes: as many as the longer of both forms has.
+    #[inline]
+    fn reshape(
+        &mut self,
+        index: usize,
+        (old, new): (&Head, &Head),
+        fill: impl FnOnce(&mut [u8]) -> Option<()>,
+    ) -> Result<(), Full> {
+        let (before, after) = (old.entry_len(), new.entry_len());
+        if after > before {
+            self.lengthen(index, before, after - before)?;
+        }
+        let entry = self.offset(index).and_then(|at| self.bytes.get_mut(at..at + before.max(after)));
+        entry.and_then(fill);
+        if after < before {
+            self.garbage += (before - after) as u32;
+            self.trim();
+        }
+        Ok(())
+    }
+
+    /// Lets an entry of `len` bytes have `more` bytes at its end: the entries behind it move. The caller then writes a
+    /// head with the new length.
+    fn lengthen(&mut self, index: usize, len: usize, more: usize) -> Result<(), Full> {
+        self.make_room(more, self.len())?;
+        let Some(offset) = self.offset(index) else { return Ok(()) };
+        self.bytes.copy_within(offset + len..self.used as usize, offset + len + more);
+        self.used += more as u32;
+        let directory = self.group_at(self.len().div_ceil(LANES) - 1);
+        let (offset, more) = (offset as u16, more as u16);
+        for group in self.bytes.get_mut(directory..).unwrap_or_default().as_chunks_mut::<GROUP>().0 {
+            for lane in group.split_at_mut(LANES).1.as_chunks_mut::<2>().0 {
+                let other = u16::from_le_bytes(*lane);
+                *lane = other.wrapping_add(if other > offset { more } else { 0 }).to_le_bytes();
+            }
+        }
+        Ok(())
+    }
+}
