@@ -53,17 +53,17 @@ fn most_expired_keys_are_gone_soon_without_being_asked_for() {
 #[test]
 fn others_are_served_while_many_expire() {
     const COUNT: usize = 100_000;
-    let node = Process::node(&[]);
+    let node = Process::node(&["--enable-debug-command", "yes"]);
     let mut connection = node.connect();
-    let far = 1_000_000_000;
-    fill(&node, "k", COUNT, far);
-    // All become due at once, when they are written anew with a time that is over in a moment.
-    fill(&node, "k", COUNT, 300);
+    // All are due when the search begins.
+    expect(&node, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK");
+    fill(&node, "k", COUNT, 1);
+    expect(&node, "DEBUG SET-ACTIVE-EXPIRE 1 -> +OK");
     let mut seen = std::collections::BTreeSet::new();
     until("nearly all are gone", || {
-        let (_, expiring) = keys(&mut connection);
-        seen.insert(expiring);
-        expiring < COUNT / 10
+        // Many questions in a row, since the pause between two checks is longer than a slice.
+        seen.extend((0..100).map(|_| keys(&mut connection).1));
+        seen.first().is_some_and(|least| *least < COUNT / 10)
     });
     // Each number that was seen is a turn of this client between two slices.
     assert!(seen.len() > 20, "served {} times only: {seen:?}", seen.len());

@@ -134,7 +134,7 @@ impl Client {
     }
 
     /// Lets the input grow to the end of a long argument, where doubling it would go beyond that.
-    fn reserve_argument(&mut self) {
+    pub(super) fn reserve_argument(&mut self) {
         let (end, room) = (self.parser.wanted(&self.input), self.input.capacity());
         let start = self.request.args.last().map_or(0, |before| before.end);
         if room > READ_CHUNK && (room + 1..=2 * room).contains(&end) && start <= end / 2 {

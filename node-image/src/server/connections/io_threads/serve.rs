@@ -114,6 +114,7 @@ impl Server {
         if client.input.is_empty() && client.blocked.is_none() {
             return group.push((key, range));
         }
+        client.reserve_argument();
         client.input.extend_from_slice(buffer.get(range).unwrap_or_default());
         let waits = client.blocked.is_some();
         self.bound_input(key);
