@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_e2e::cluster::local::Local;
-use kv_e2e::cluster::view::{Shard, View};
+use kv_e2e::cluster::view::{Node, Shard, View};
 use kv_e2e::cluster::{Cluster, Programs, Result, manifest};
 use kv_e2e::scenario::{self, Size};
 use kv_e2e::turnover::{self, Route, Server, Writer};
@@ -112,8 +112,12 @@ async fn route(source: &Redis, slots: SlotSet, local: &Local, shard: usize) -> R
     let address = |port: u16| format!("127.0.0.1:{port}");
     let source = Server { address: address(source.port), password: Some("closed".into()) };
     let of_shard = format!("{NAME}-{shard}-");
+    // Only running nodes are listed, and any of them may be the master at the end.
+    let answers = |node: &&Node| node.name.starts_with(&of_shard) && node.id.is_some();
+    local.wait("all nodes run", WITHIN, |view| view.nodes().filter(answers).count() == NODES).await?;
     let nodes = local.processes().await?.into_iter().filter(|node| node.node.starts_with(&of_shard));
-    let nodes = nodes.map(|node| Server { address: address(node.port), password: None }).collect();
+    let nodes: Vec<_> = nodes.map(|node| Server { address: address(node.port), password: None }).collect();
+    assert_eq!(nodes.len(), NODES);
     Ok(Route { slots, source, nodes })
 }
 
