@@ -1,6 +1,8 @@
 //! Times to live of the fields of hashes, with the replies of Valkey. They are replicated as absolute times.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
+
+use smallvec::SmallVec;
 
 use super::data::invalid_expire;
 use super::expire::Conditions;
@@ -29,6 +31,9 @@ const WITHOUT_TIME: i64 = -1;
 const NOT_MET: i64 = 0;
 const CHANGED: i64 = 1;
 const REMOVED: i64 = 2;
+
+/// Arguments of a command. Most commands name few fields, and then need no allocation.
+type Words<'a> = SmallVec<[&'a [u8]; 8]>;
 
 /// The meaning of a number that gives a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +99,10 @@ fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> Command
         let (digits, count) = (buffers.0.format(time), buffers.1.format(fields.len()));
         let head: &[&[u8]] =
             if time == 0 { &[b"HPERSIST", key] } else { &[b"HPEXPIREAT", key, digits.as_bytes()] };
-        ctx.effects.replicate(&[head, &[b"FIELDS", count.as_bytes()], fields].concat());
+        let mut words = Words::from_slice(head);
+        words.extend_from_slice(&[b"FIELDS", count.as_bytes()]);
+        words.extend_from_slice(fields);
+        ctx.effects.replicate(&words);
     }
     Ok(())
 }
@@ -110,7 +118,7 @@ fn retime_if(
     let removes = ctx.keyspace.is_past(time, ctx.now);
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     // A field that is named again has its new time by then.
-    let (mut chosen, mut seen) = (Vec::new(), HashSet::new());
+    let (mut chosen, mut seen) = (Words::new(), BTreeSet::new());
     ctx.reply.array(fields.len());
     for field in fields {
         let present = match seen.contains(field) {
@@ -270,7 +278,7 @@ fn hgetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         time.as_ref().is_ok_and(|time| time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)));
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     let time = time?;
-    let (mut chosen, mut seen) = (Vec::new(), HashSet::new());
+    let (mut chosen, mut seen) = (Words::new(), BTreeSet::new());
     ctx.reply.array(fields.len());
     for field in fields {
         let found =

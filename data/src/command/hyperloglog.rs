@@ -103,7 +103,7 @@ fn unpacked([a, b, c]: [u8; 3]) -> [u8; 4] {
 }
 
 /// The latest counts, by the hash of their strings. Redis writes a count into the header, which makes PFCOUNT a write.
-/// Here it stays a read, and a string that has not changed is not counted again all the same.
+/// Here it stays a read. Short strings have no other place for their count than this one.
 struct Counts {
     hasher: RandomState,
     known: [Option<(u64, u64)>; 256],
@@ -388,10 +388,10 @@ fn merged(ctx: &mut Ctx<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), Comman
 
 fn pfcount(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let count = match args.len() {
-        2 => match ctx.keyspace.read_str(ctx.at(), args.at(1))? {
-            None => 0,
-            Some(bytes) => COUNTS.with_borrow_mut(|counts| counts.of(bytes))?,
-        },
+        2 => {
+            let count = |bytes: &[u8]| COUNTS.with_borrow_mut(|counts| counts.of(bytes));
+            ctx.keyspace.count_sketch(ctx.at(), args.at(1), count)?.unwrap_or(0)
+        }
         _ => estimate(&merged(ctx, args.from(1))?.0),
     };
     ctx.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));

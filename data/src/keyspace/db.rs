@@ -128,9 +128,8 @@ impl Db {
                 objects.push(object);
             }
         }
-        // A small collection has its length at the beginning of its block.
         for object in objects {
-            seen ^= usize::from(object.is_empty_collection());
+            seen ^= usize::from(object.warm());
         }
         std::hint::black_box(seen);
     }

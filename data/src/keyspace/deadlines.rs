@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use super::value::Name;
+
 /// The memory of an entry, besides the bytes of its name.
 const OVERHEAD: usize = 48;
 
 /// Names with times in Unix milliseconds. The time 0 means never, and is not stored.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deadlines {
-    entries: BTreeSet<(u64, Box<[u8]>)>,
+    entries: BTreeSet<(u64, Name)>,
     memory: usize,
 }
 
@@ -33,7 +35,7 @@ impl Deadlines {
     }
 
     fn reorder(&mut self, name: &[u8], before: u64, after: u64) {
-        let mut entry = (before, Box::from(name));
+        let mut entry = (before, Name::new(name));
         if before != 0 && self.entries.remove(&entry) {
             self.memory -= name.len() + OVERHEAD;
         }
@@ -50,7 +52,7 @@ impl Deadlines {
 
     /// All times and names, the earliest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        self.entries.iter().map(|(time, name)| (*time, &**name))
+        self.entries.iter().map(|(time, name)| (*time, name.bytes()))
     }
 
     /// The names whose time is before `now`, the earliest first.

@@ -2,7 +2,7 @@
 
 use kv_core::slot::key_slot;
 
-use super::value::ZSet;
+use super::value::{Kind, Str, ZSet};
 use super::{Address, At, Collection, EntryRef, Keyspace, MOST_WARMED, Place, Tracking, WrongType};
 
 /// How many look-ups found a key, and how many did not.
@@ -112,5 +112,21 @@ impl Keyspace {
     #[inline]
     pub fn read_str(&mut self, at: At, key: &[u8]) -> Result<Option<&[u8]>, WrongType> {
         self.use_key(at, key).map(|entry| entry.value.string().ok_or(WrongType)).transpose()
+    }
+
+    /// What `count` returns for the HyperLogLog that `key` holds. A long one remembers that until it changes.
+    pub(crate) fn count_sketch<E: From<WrongType>>(
+        &mut self,
+        at: At,
+        key: &[u8],
+        count: impl FnOnce(&[u8]) -> Result<u64, E>,
+    ) -> Result<Option<u64>, E> {
+        let Some((address, place)) = self.use_place(at, key) else { return Ok(None) };
+        let table = self.db(at.db).and_then(|db| db.slot(address.slot)).ok_or(WrongType)?;
+        match table.object(place).and_then(Str::of) {
+            Some(long) => long.count(count),
+            None => count(table.entry(place).and_then(|entry| entry.value.string()).ok_or(WrongType)?),
+        }
+        .map(Some)
     }
 }

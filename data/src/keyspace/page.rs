@@ -224,7 +224,7 @@ impl Page {
     }
 
     /// The object of an entry, if it has one.
-    fn value(&self, index: usize) -> Option<&Value> {
+    pub(super) fn value(&self, index: usize) -> Option<&Value> {
         let objects = self.objects.as_deref()?;
         objects.get(self.head(index)?.object_index()?).map(Object::value)
     }

@@ -124,6 +124,11 @@ impl SlotTable {
         self.pages.entry(place)
     }
 
+    /// The object of an entry, if it has one.
+    pub(super) fn object(&self, place: Place) -> Option<&Value> {
+        self.pages.list().get(place.page)?.value(place.index)
+    }
+
     /// When an entry expires; 0: never.
     #[inline]
     pub(super) fn expire_at(&self, place: Place) -> u64 {

@@ -12,6 +12,38 @@ pub enum Protocol {
     Resp3,
 }
 
+/// The longest string that [`write_short`] takes.
+const SHORT: usize = 32;
+
+/// Writes a bulk string at the beginning of `room`, and returns how many bytes that took.
+#[inline(always)]
+fn write_short(room: &mut [u8], bytes: &[u8]) -> Option<usize> {
+    /// Copies the first and the last `N` bytes. These are all of up to twice as many.
+    fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8]) -> Option<()> {
+        *to.first_chunk_mut::<N>()? = *from.first_chunk()?;
+        *to.last_chunk_mut::<N>()? = *from.last_chunk()?;
+        Some(())
+    }
+    /// The two bytes behind the `$` for each length.
+    const DIGITS: &[u8] = b"0\r1\r2\r3\r4\r5\r6\r7\r8\r9\r1011121314151617181920212223242526272829303132";
+    let len = bytes.len();
+    let start = if len < 10 { 4 } else { 5 };
+    *room.first_chunk_mut()? = *b"$";
+    *room.get_mut(1..)?.first_chunk_mut()? = *DIGITS.as_chunks::<2>().0.get(len)?;
+    *room.get_mut(start - 2..)?.first_chunk_mut()? = *b"\r\n";
+    let (text, behind) = room.get_mut(start..)?.split_at_mut_checked(bytes.len())?;
+    match len {
+        16.. => copy_ends::<16>(text, bytes)?,
+        8.. => copy_ends::<8>(text, bytes)?,
+        4.. => copy_ends::<4>(text, bytes)?,
+        2.. => copy_ends::<2>(text, bytes)?,
+        1 => copy_ends::<1>(text, bytes)?,
+        0 => {}
+    }
+    *behind.first_chunk_mut()? = *b"\r\n";
+    Some(start + bytes.len() + 2)
+}
+
 /// Writes replies to the end of a buffer.
 #[derive(Debug)]
 pub struct Reply<'a> {
@@ -113,6 +145,21 @@ impl<'a> Reply<'a> {
     /// A bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
+        if bytes.len() <= SHORT && !self.is_full() { self.short_bulk(bytes) } else { self.long_bulk(bytes) }
+    }
+
+    /// Most elements of collections are short. They are written in pieces of a fixed size, which need no call of `memcpy`.
+    #[inline(always)]
+    fn short_bulk(&mut self, bytes: &[u8]) {
+        const ROOM: usize = SHORT + "$32\r\n\r\n".len();
+        let start = self.out.len();
+        self.out.extend_from_slice(&[0; ROOM]);
+        let used = self.out.last_chunk_mut::<ROOM>().and_then(|room| write_short(room, bytes));
+        self.out.truncate(start + used.unwrap_or(0));
+    }
+
+    #[inline]
+    fn long_bulk(&mut self, bytes: &[u8]) {
         self.header(b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
         if self.is_full() {
             return;
@@ -246,6 +293,7 @@ mod tests {
         let mut reply = Reply::new(&mut out, Protocol::Resp2).limited(1000);
         reply.array(1_000_000);
         (0..1_000_000).for_each(|_| reply.bulk(&[b'x'; 100]));
+        (0..1_000_000).for_each(|_| reply.bulk(b"short"));
         (0..1_000_000).for_each(|number| reply.integer(number));
         assert!((1001..1200).contains(&out.len()), "{}", out.len());
     }
@@ -254,6 +302,15 @@ mod tests {
     fn numbers_of_any_length_have_all_their_digits() {
         for number in (-300..300).chain([i64::MIN, i64::MAX]) {
             assert_eq!(written(Protocol::Resp2, |r| r.integer(number)), format!(":{number}\r\n"));
+        }
+    }
+
+    #[test]
+    fn strings_of_any_length_have_all_their_bytes() {
+        for len in 0..120 {
+            let text: String = (b'!'..=b'~').cycle().take(len).map(char::from).collect();
+            let twice = written(Protocol::Resp2, |r| (0..2).for_each(|_| r.bulk(text.as_bytes())));
+            assert_eq!(twice, format!("${len}\r\n{text}\r\n").repeat(2));
         }
     }
 

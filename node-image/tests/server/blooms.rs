@@ -32,6 +32,24 @@ fn filters_are_created_filled_and_described() {
 }
 
 #[test]
+fn the_count_of_a_long_hyperloglog_follows_every_kind_of_change() {
+    let script = r#"CONFIG SET hll-sparse-max-bytes 0 -> +OK
+        PFADD two a b -> :1
+        PFADD p a -> :1
+        PFCOUNT p -> :1
+        PFCOUNT p -> :1
+        PFADD p c -> :1
+        PFCOUNT p -> :2
+        PFMERGE p two -> +OK
+        PFCOUNT p -> :3
+        EVAL redis.call('set','p',redis.call('get','two')) 0 -> $-1
+        PFCOUNT p -> :2
+        APPEND p x -> :12305
+        PFCOUNT p -> -WRONGTYPE Key is not a valid HyperLogLog string value."#;
+    expect(&Process::node(&[]), script);
+}
+
+#[test]
 fn directives_give_new_filters_and_hyperloglogs_their_properties() {
     let script = r#"CONFIG SET bf.bloom-capacity 7 bf.bloom-fp-rate 0.25 bf.bloom-expansion 3 bf.bloom-tightening-ratio 0.75 -> +OK
         CONFIG SET bf.bloom-memory-usage-limit 300 bf.bloom-use-random-seed no -> +OK

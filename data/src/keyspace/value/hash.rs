@@ -28,6 +28,12 @@ impl Default for Hash {
 }
 
 impl Hash {
+    /// The block of a small one.
+    #[inline]
+    pub(super) fn packed(&self) -> Option<&Packed> {
+        if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
+    }
+
     /// Number of fields.
     #[must_use]
     pub fn len(&self) -> usize {

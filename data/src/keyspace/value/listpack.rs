@@ -38,14 +38,26 @@ pub fn i24([a, b, c]: [u8; 3]) -> i64 {
 }
 
 /// The first element of `bytes`, and how many bytes it takes. `None` at the end mark, and if the bytes are not valid.
+#[inline(always)]
 #[must_use]
 pub fn first(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
+    // Most elements are small numbers or short strings, with a length of one byte behind them.
+    match *bytes {
+        [number @ ..0x80, _, ..] => Some((Packed::Number(number.into()), 2)),
+        [head @ ..0xc0, ref rest @ ..] if rest.len() > usize::from(head & 0x3f) => {
+            let text = rest.get(..usize::from(head & 0x3f))?;
+            Some((Packed::Text(text), text.len() + 2))
+        }
+        _ => first_of_longer(bytes),
+    }
+}
+
+/// [`first`] for the other encodings.
+fn first_of_longer(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
     let (&first, rest) = bytes.split_first()?;
     let text = |from: usize, len: usize| Some((Packed::Text(rest.get(from..)?.get(..len)?), from + len));
     let number = |number: i64, len: usize| Some((Packed::Number(number), len));
     let (element, more) = match first {
-        0x00..=0x7f => number(first.into(), 0),
-        0x80..=0xbf => text(0, usize::from(first & 0x3f)),
         0xc0..=0xdf => {
             let bits = i16::from(first & 0x1f) << 8 | i16::from(*rest.first()?);
             number(i64::from((bits << 3) >> 3), 1)

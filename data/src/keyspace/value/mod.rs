@@ -44,6 +44,7 @@ pub use bloom::Bloom;
 pub use hash::Hash;
 pub use limits::Limits;
 pub use list::{End, List};
+pub(super) use name::Name;
 pub(super) use part::Whereabouts;
 pub use part::{Element, Part, Sink, Tap};
 pub use set::Set;
@@ -145,6 +146,18 @@ impl Value {
     #[must_use]
     pub fn string(bytes: &[u8]) -> Self {
         Self::Str(Str::new(bytes))
+    }
+
+    /// Loads the beginning of a collection into the processor's caches. The caller must seem to use the result.
+    #[inline]
+    pub(super) fn warm(&self) -> u8 {
+        let packed = match self {
+            Self::Hash(value) => value.packed(),
+            Self::Set(value) => value.packed(),
+            Self::ZSet(value) => value.packed(),
+            _ => None,
+        };
+        packed.map_or_else(|| self.is_empty_collection().into(), packed::Packed::warm)
     }
 
     /// The name of the type, as `TYPE` returns it.

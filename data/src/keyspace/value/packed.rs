@@ -66,6 +66,13 @@ impl<'a> Iterator for Groups<'a> {
 pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
+    /// Loads the first four cache lines into the processor's caches. Their addresses do not depend on each other.
+    #[inline]
+    pub(super) fn warm(&self) -> u8 {
+        let last = self.0.len().saturating_sub(1);
+        [0, 64, 128, 192].into_iter().fold(0, |seen, at: usize| seen ^ self.0.get(at.min(last)).unwrap_or(&0))
+    }
+
     /// Number of elements, or of pairs in a block of pairs.
     pub(super) fn len(&self) -> usize {
         match *self.0 {

@@ -330,7 +330,7 @@ impl Value {
             Self::List(value) => value.can_tap(),
             Self::Hash(value) => value.can_tap(),
             Self::Set(value) => value.can_tap(),
-            Self::ZSet(value) => value.can_tap(),
+            Self::ZSet(value) => value.is_large(),
             // A stream is copied quickly, because the copy shares its blocks.
             Self::Stream(value) if value.memory() > IN_PARTS => return Showing::Stream(value.clone()),
             Self::Bloom(value) if value.memory() > IN_PARTS => return Showing::Bloom(value.clone()),

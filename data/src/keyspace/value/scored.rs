@@ -1,6 +1,5 @@
 //! The form of a large sorted set: a row of numbered members, an index of their names, and a tree of their scores.
 
-use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -15,8 +14,6 @@ use super::tree::{self, NODE_MAX, Pair, Tree};
 
 /// Members in one piece of the row.
 const PIECE: usize = 256;
-/// About the memory of an entry in the set of vacant numbers.
-const VACANT_BYTES: usize = 8;
 /// The most members that are loaded into the processor's caches at the same time.
 const WARMED: usize = 32;
 /// A sorted set with fewer members stays in the caches by itself while it is used.
@@ -25,7 +22,19 @@ const COLD_FROM: usize = 20_000;
 #[derive(Clone, Debug)]
 struct Member {
     name: Name,
+    /// No member has the score NaN. So a vacant place has a NaN, whose low bits are its index in [`Members::vacant`].
     score: f64,
+}
+
+impl Member {
+    fn vacant(index: usize) -> Self {
+        Self { name: Name::new(b""), score: f64::from_bits(f64::NAN.to_bits() | index as u64) }
+    }
+
+    /// The index in the list of vacant places, if this place is vacant.
+    fn vacancy(&self) -> Option<usize> {
+        self.score.is_nan().then_some(self.score.to_bits() as u32 as usize)
+    }
 }
 
 /// Members, numbered from 0. They are stored in pieces, so growth never has to move all of them at once.
@@ -36,7 +45,7 @@ struct Members {
     places: usize,
     /// The numbers of removed members. To give another member such a number costs more than the removal itself, so they wait
     /// for new members while they are few.
-    vacant: BTreeSet<u32>,
+    vacant: Vec<u32>,
     /// Bytes that the names have in blocks of their own.
     heap: usize,
 }
@@ -63,10 +72,11 @@ impl Members {
     /// Adds a member, and returns its number.
     fn add(&mut self, member: Member) -> u32 {
         self.heap += member.name.heap();
-        let Some(id) = self.vacant.pop_first() else {
+        let Some(&id) = self.vacant.last() else {
             self.push(member);
             return (self.places - 1) as u32;
         };
+        self.occupy(id);
         if let Some(place) = self.get_mut(id) {
             *place = member;
         }
@@ -87,9 +97,22 @@ impl Members {
     }
 
     fn remove(&mut self, id: u32) {
+        let vacant = Member::vacant(self.vacant.len());
         let Some(member) = self.get_mut(id) else { return };
-        self.heap -= std::mem::replace(&mut member.name, Name::new(b"")).heap();
-        self.vacant.insert(id);
+        self.heap -= std::mem::replace(member, vacant).name.heap();
+        self.vacant.push(id);
+    }
+
+    /// Takes a place off the list of vacant ones.
+    fn occupy(&mut self, id: u32) {
+        let Some(index) = self.get(id).and_then(Member::vacancy) else { return };
+        self.vacant.swap_remove(index);
+        if let Some(moved) = self.vacant.get(index).copied().and_then(|moved| self.get_mut(moved)) {
+            *moved = Member::vacant(index);
+        }
+        if self.vacant.capacity() > 4 * self.vacant.len() + PIECE {
+            self.vacant.shrink_to(2 * self.vacant.len());
+        }
     }
 
     /// Whether more than a quarter of the places are vacant.
@@ -99,9 +122,9 @@ impl Members {
 
     /// Gives up the last place. Its member moves to the vacant place `to`, which is the last one itself if it has none.
     fn shorten(&mut self, to: u32) {
+        self.occupy(to);
         let Some(last) = self.pieces.last_mut().and_then(Vec::pop) else { return };
         self.places -= 1;
-        self.vacant.remove(&to);
         if let Some(place) = self.get_mut(to) {
             *place = last;
         }
@@ -117,7 +140,7 @@ impl Members {
         let first = self.pieces.first().map_or(0, Vec::capacity);
         self.pieces.capacity() * size_of::<Vec<Member>>()
             + (first + self.pieces.len().saturating_sub(1) * PIECE) * size_of::<Member>()
-            + self.vacant.len() * VACANT_BYTES
+            + self.vacant.capacity() * size_of::<u32>()
             + self.heap
     }
 }
@@ -239,7 +262,8 @@ impl Scored {
         self.members.remove(id);
         while self.members.is_sparse() {
             let last = (self.members.places - 1) as u32;
-            let to = *self.members.vacant.get(&last).or(self.members.vacant.first())?;
+            let is_vacant = self.members.get(last)?.vacancy().is_some();
+            let to = if is_vacant { last } else { *self.members.vacant.last()? };
             if to != last {
                 self.renumber(last, to)?;
             }
@@ -350,7 +374,6 @@ impl Scored {
         let mut slices = self.tree.slices(range);
         let mut names: ArrayVec<&[u8], NODE_MAX> = ArrayVec::new();
         while let Some(pairs) = if reverse { slices.next_back() } else { slices.next() } {
-            self.warm_members(pairs);
             names.clear();
             names.extend(pairs.iter().map(|pair| self.members.name(pair.id)));
             // Long names have blocks of their own. In this short loop the processor loads many at the same time.
@@ -396,7 +419,10 @@ impl Scored {
         }
         let slots: usize = self.members.pieces.iter().map(Vec::capacity).sum();
         let pieces = self.members.pieces.capacity() * size_of::<Vec<Member>>();
-        let vacant = self.members.vacant.len() * VACANT_BYTES;
+        for (index, id) in self.members.vacant.iter().enumerate() {
+            assert_eq!(self.members.get(*id).and_then(Member::vacancy), Some(index));
+        }
+        let vacant = self.members.vacant.capacity() * size_of::<u32>();
         assert_eq!(self.members.memory(), pieces + slots * size_of::<Member>() + vacant + heap);
         self.memory() - self.index.memory() + self.index.recounted() - self.tree.memory()
             + self.tree.recounted()

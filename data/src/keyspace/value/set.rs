@@ -30,6 +30,12 @@ impl Default for Set {
 }
 
 impl Set {
+    /// The block of a small one.
+    #[inline]
+    pub(super) fn packed(&self) -> Option<&Packed> {
+        if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
+    }
+
     /// Number of members.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Strings.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::resp::parse_i64;
 
@@ -43,12 +44,23 @@ impl Default for Bytes {
     }
 }
 
+/// The result of [`Str::count`] plus one; 0 if it is not known. It takes room that a [`Str`] has to spare.
+#[derive(Debug, Default)]
+struct Counted(AtomicU32);
+
+impl Clone for Counted {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
 /// A string of bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Str {
     bytes: Bytes,
     /// Whether it was changed in place, which `OBJECT ENCODING` shows.
     edited: bool,
+    counted: Counted,
 }
 
 impl Str {
@@ -61,7 +73,7 @@ impl Str {
     /// A string of these bytes; `edited`: it was changed in place at some time.
     #[must_use]
     pub fn with_history(bytes: &[u8], edited: bool) -> Self {
-        Self { bytes: bytes.to_vec().into(), edited }
+        Self { bytes: bytes.to_vec().into(), edited, counted: Counted::default() }
     }
 
     /// Whether it was changed in place.
@@ -111,21 +123,40 @@ impl Str {
         if fits {
             own.clear();
             own.extend_from_slice(bytes);
-            self.edited = false;
+            (self.edited, self.counted) = (false, Counted::default());
         }
         fits
     }
 
     /// Adds bytes at its end.
     pub fn append(&mut self, bytes: &[u8]) {
-        self.bytes.edit(|own| own.extend_from_slice(bytes));
-        self.edited = true;
+        self.edit(|own| own.extend_from_slice(bytes));
+    }
+
+    fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
+        self.bytes.edit(change);
+        (self.edited, self.counted) = (true, Counted::default());
+    }
+
+    /// What `count` returns for the bytes. The result is remembered until they change, so every caller must count the same way.
+    pub(in crate::keyspace) fn count<E>(
+        &self,
+        count: impl FnOnce(&[u8]) -> Result<u64, E>,
+    ) -> Result<u64, E> {
+        if let Some(known) = self.counted.0.load(Ordering::Relaxed).checked_sub(1) {
+            return Ok(known.into());
+        }
+        let count = count(self.bytes())?;
+        self.counted
+            .0
+            .store(u32::try_from(count).map_or(0, |count| count.wrapping_add(1)), Ordering::Relaxed);
+        Ok(count)
     }
 
     /// Overwrites the bytes from `offset` on. A shorter string is filled up with zero bytes first.
     pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
-        self.bytes.edit(|own| {
+        self.edit(|own| {
             if own.len() <= offset {
                 own.reserve(end - own.len());
                 own.resize(offset, 0);
@@ -138,7 +169,6 @@ impl Str {
                 target.copy_from_slice(bytes);
             }
         });
-        self.edited = true;
     }
 
     pub(super) fn encoding(&self) -> &'static str {

@@ -30,6 +30,12 @@ impl Default for ZSet {
 }
 
 impl ZSet {
+    /// The block of a small one.
+    #[inline]
+    pub(super) fn packed(&self) -> Option<&Packed> {
+        if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
+    }
+
     /// Number of members.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -235,11 +241,6 @@ impl ZSet {
             Form::Packed(_) => "listpack",
             Form::Scored(_) => "skiplist",
         }
-    }
-
-    /// Whether the sorted set is large enough to be shown in parts.
-    pub(super) fn can_tap(&self) -> bool {
-        self.is_large()
     }
 
     /// Begins to show the sorted set in parts.

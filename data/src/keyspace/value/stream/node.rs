@@ -63,20 +63,24 @@ pub struct Entry<'a> {
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
+    #[inline(always)]
     fn next(&mut self) -> Option<Packed<'a>> {
         let (element, len) = listpack::first(self.0)?;
         self.0 = self.0.get(len..)?;
         Some(element)
     }
 
+    #[inline(always)]
     fn number(&mut self) -> Option<i64> {
         self.next()?.number()
     }
 
+    #[inline(always)]
     fn count(&mut self) -> Option<usize> {
         usize::try_from(self.number()?).ok()
     }
 
+    #[inline(always)]
     fn skip(&mut self, count: usize) -> Option<()> {
         (0..count).try_for_each(|_| self.next().map(drop))
     }
