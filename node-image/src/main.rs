@@ -11,6 +11,7 @@ use kv_node::config::{self, CommandLine, ConfigError};
 use kv_node::daemon::{self, Side};
 use kv_node::log::{self, FlushAtEnd, Level};
 use kv_node::server::{LoadError, Server, StartError};
+use rustix::fs::fstat;
 
 const HELP: &str = "\
 kv-node, a server that speaks the Redis protocol
@@ -85,8 +86,8 @@ fn run(config: config::Config) -> ExitCode {
         Ok(server) => server,
         Err(StartError::Load(LoadError::Stopped)) => return ExitCode::SUCCESS,
         Err(error) => {
-            if has_log_file {
-                // Without a terminal, the log is the only place where the error can be seen.
+            if has_log_file || !has_one_output() {
+                // Whoever collects the log may never see standard error.
                 log::write(Level::Warning, &error.to_string());
             }
             return fail(&error);
@@ -97,6 +98,12 @@ fn run(config: config::Config) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+/// Whether standard output and standard error are the same terminal, file or pipe.
+fn has_one_output() -> bool {
+    let [out, err] = [fstat(io::stdout()), fstat(io::stderr())].map(|it| it.map(|it| (it.st_dev, it.st_ino)));
+    out == err
 }
 
 fn fail(error: &dyn std::error::Error) -> ExitCode {

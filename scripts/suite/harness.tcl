@@ -2,8 +2,7 @@
 
 # A failed test leaves no open request, transaction, pause or tracking to the next one: the test's client is connected anew.
 proc recover {} {
-    if {![llength $::servers]} return
-    set old [srv client]
+    if {[catch {srv client} old]} return
     if {[catch {valkey [srv host] [srv port] 0 $::tls} new]} return
     # Tests keep the name of the client in variables, so the name gets the new socket.
     regexp {\d+$} $old id

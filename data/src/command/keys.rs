@@ -185,7 +185,7 @@ fn swapdb(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         Ok::<_, CommandError>(usize::try_from(number).unwrap_or(usize::MAX))
     };
     let (first, second) = (index(1, "first")?, index(2, "second")?);
-    if !ctx.keyspace.swap_databases(first, second) {
+    if !ctx.keyspace.swap_databases_at(first, second, ctx.now) {
         return Err(CommandError::text("ERR DB index is out of range"));
     }
     ctx.effects.changed(1);

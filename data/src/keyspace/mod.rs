@@ -542,6 +542,11 @@ impl Keyspace {
 
     /// Swaps two databases. Returns whether both exist.
     pub fn swap_databases(&mut self, a: usize, b: usize) -> bool {
+        self.swap_databases_at(a, b, 0)
+    }
+
+    /// Like [`Keyspace::swap_databases`]. For clients that watch a key, one that has expired by `now` does not arrive.
+    pub fn swap_databases_at(&mut self, a: usize, b: usize, now: u64) -> bool {
         if a.max(b) >= self.dbs.len() {
             return false;
         }
@@ -551,8 +556,8 @@ impl Keyspace {
         if let Some(observer) = &mut self.observer {
             observer.before_flush(&[a, b]);
         }
-        self.touch_all(a, |all, key| all.locate(b, key).is_some());
-        self.touch_all(b, |all, key| all.locate(a, key).is_some());
+        self.touch_all(a, |all, key| all.is_alive(At { db: b, now }, key));
+        self.touch_all(b, |all, key| all.is_alive(At { db: a, now }, key));
         self.dbs.swap(a, b);
         self.memo.forget();
         true

@@ -28,8 +28,8 @@ impl Change {
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     serial: u64,
-    /// The key had already expired, so its removal is not a change.
-    expired: bool,
+    /// The key was missing or had expired, so neither its removal nor an expired key in its place is a change.
+    was_gone: bool,
 }
 
 /// A watched key.
@@ -117,10 +117,15 @@ impl Watches {
 impl Keyspace {
     /// Begins to watch a key. [`Keyspace::unwatch`] must be called as often.
     pub fn watch(&mut self, at: At, key: &[u8]) -> Ticket {
-        let expired = self.locate(at.db, key).is_some_and(|(_, _, entry)| entry.is_expired(at.now));
+        let was_gone = !self.is_alive(at, key);
         let keys = self.watches.dbs.entry(at.db).or_default();
         keys.entry(key.into()).or_default().watchers += 1;
-        Ticket { serial: self.watches.serial, expired }
+        Ticket { serial: self.watches.serial, was_gone }
+    }
+
+    /// Whether a key exists and has not expired, whatever the expiry mode is.
+    pub(super) fn is_alive(&self, at: At, key: &[u8]) -> bool {
+        self.locate(at.db, key).is_some_and(|(_, _, entry)| !entry.is_expired(at.now))
     }
 
     /// Ends a watch.
@@ -197,7 +202,7 @@ impl Keyspace {
             watched.removed > ticket.serial
                 || self.locate(at.db, key).is_some_and(|(_, _, entry)| entry.is_expired(at.now))
         };
-        watched.written > ticket.serial || (!ticket.expired && gone())
+        watched.written > ticket.serial || (!ticket.was_gone && gone())
     }
 
     /// Sets whether to record all keys that a command touches, or only the watched ones.
@@ -254,7 +259,7 @@ impl Keyspace {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Expire, ExpiryMode};
+    use super::super::{Expire, ExpiryMode, Value};
     use super::*;
 
     const AT: At = At { db: 0, now: 1000 };
@@ -314,6 +319,15 @@ mod tests {
         assert!(!changed_by(b"old", |k| _ = k.remove(AT, b"old")));
         assert!(!changed_by(b"old", |k| k.flush_all(true)));
         assert!(changed_by(b"old", |k| k.set_str(AT, b"old", b"2", Expire::Never)));
+        let expired_key_comes = |key: &'static [u8]| {
+            move |k: &mut Keyspace| {
+                k.insert_loaded(1, key, Value::string(b"1"), 500);
+                assert!(k.swap_databases_at(0, 1, AT.now));
+            }
+        };
+        assert!(!changed_by(b"old", expired_key_comes(b"old")));
+        assert!(!changed_by(b"new", expired_key_comes(b"new")));
+        assert!(changed_by(b"a", expired_key_comes(b"a")));
         // Removes the key like the stream of a master does.
         assert!(!changed_by(b"old", |k| {
             k.set_expiry_mode(ExpiryMode::Ignore);

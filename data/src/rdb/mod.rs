@@ -204,7 +204,7 @@ pub enum RdbErrorKind {
     #[error("version {0} is not supported: those of Redis are 1 to 79, those of Valkey begin at 80")]
     Version(u16),
     /// The checksum at the end does not match the content.
-    #[error("the checksum is {found:016x} but must be {expected:016x}: the file is corrupt")]
+    #[error("CRC error: the checksum is {found:016x} but must be {expected:016x}: the file is corrupt")]
     Checksum {
         /// The checksum of the content.
         expected: u64,

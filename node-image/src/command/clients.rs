@@ -70,6 +70,7 @@ fn end(server: &mut Server, victim: ClientKey, asking: ClientKey) {
             client.closing = true;
         }
     } else {
+        server.clients.get(victim).into_iter().for_each(|client| client.stream.hang_up());
         server.clients.doom(victim);
     }
 }

@@ -18,8 +18,8 @@ pub const COMMANDS: &[ServerCommand] = &[
         Group::Connection,
         "ping",
         -1,
-        // Not `LOADING`: a client that sends PING wants to know whether the data is available.
-        Flags::FAST.union(Flags::STALE).union(Flags::WHILE_SUBSCRIBED).union(Flags::PLAIN),
+        // Neither `LOADING` nor `STALE`: a client that sends PING wants to know whether the data is available.
+        Flags::FAST.union(Flags::WHILE_SUBSCRIBED).union(Flags::PLAIN),
         "1.0.0",
         "Returns the server's liveliness response.",
         ping,

@@ -41,9 +41,7 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             let seconds = args.float(2)?.clamp(0.0, MOST_SECONDS);
             std::thread::sleep(Duration::from_secs_f64(seconds)); // that nobody is served meanwhile is what it is for
         }
-        b"reload" if args.len() == 2 || (args.len() == 3 && args.is(2, "nosave")) => {
-            reload(server, args.len() == 2)?
-        }
+        b"reload" => reload(server, args)?,
         b"loadaof" if args.len() == 2 => {
             server.reload_aof().map_err(|error| CommandError::text(format!("ERR {error}")))?;
         }
@@ -108,15 +106,23 @@ fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, Comm
     ))
 }
 
-/// Loads the data from the snapshot file. With `saves` the file is written first.
-fn reload(server: &mut Server, saves: bool) -> CommandResult {
+/// `RELOAD [MERGE] [NOFLUSH] [NOSAVE]`: writes the snapshot file, and loads the data from it.
+fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
+    const OPTIONS: [&str; 3] = ["merge", "noflush", "nosave"];
+    if !(2..args.len()).all(|at| OPTIONS.iter().any(|option| args.is(at, option))) {
+        return Err(CommandError::text(
+            "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.",
+        ));
+    }
+    let [merge, noflush, nosave] = OPTIONS.map(|option| (2..args.len()).any(|at| args.is(at, option)));
     if server.is_saving() {
         return Err(CommandError::text("ERR Background save already in progress"));
     }
-    if saves {
+    if !nosave {
         server.save_now().map_err(|error| CommandError::text(format!("ERR {error}")))?;
     }
-    server.reload().map_err(|error| CommandError::text(format!("ERR {error}")))
+    let loaded = if noflush { server.add_snapshot(merge) } else { server.reload() };
+    loaded.map_err(|error| CommandError::text(format!("ERR Error trying to load the RDB dump: {error}")))
 }
 
 /// `POPULATE count [prefix] [size]`: creates strings. Existing keys stay as they are.

@@ -122,6 +122,7 @@ fn persistence(server: &Server, text: &mut String) {
     line!(text, "current_save_keys_processed:0");
     line!(text, "current_save_keys_total:0");
     line!(text, "rdb_changes_since_last_save:{}", server.stats.dirty - server.stats.dirty_at_save);
+    line!(text, "rdb_bgsave_in_progress:{}", u8::from(server.makes_snapshot()));
     server.storage.persistence().describe(server.clock.instant, text);
     server.log.file().describe(server.clock.instant, text);
     line!(text, "module_fork_in_progress:0");

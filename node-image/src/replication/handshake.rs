@@ -344,12 +344,16 @@ impl Handshake {
         if let Some(login) = &target.parent.login {
             let reply = self.ask(&login.words())?;
             if reply != "+OK" {
-                return Err(unexpected("AUTH", &reply));
+                return Err(io::Error::other(format!(
+                    "Unable to AUTH to PRIMARY: {}",
+                    unexpected("AUTH", &reply)
+                )));
             }
         }
         let reply = self.ask(&["PING"])?;
-        // A user of theirs that may replicate need not have the right to PING.
-        if !reply.starts_with('+') && !reply.starts_with("-NOPERM") {
+        // A user of theirs that may replicate need not have the right to PING. A replica without a link says at PSYNC whether it
+        // can be followed.
+        if !["+", "-NOPERM", "-MASTERDOWN"].iter().any(|start| reply.starts_with(start)) {
             return Err(unexpected("PING", &reply));
         }
         // An old master may not know these; it is none of our business.

@@ -120,7 +120,7 @@ fn nothing_expires_in_a_pause() {
 
 #[test]
 fn who_asked_for_no_touch_leaves_no_trace() {
-    let node = Process::node(&["--maxmemory-policy", "allkeys-lfu"]);
+    let node = Process::node(&["--maxmemory-policy", "allkeys-lfu", "--lfu-decay-time", "0"]);
     let (mut quiet, mut loud) = (Wire::connect(&node), Wire::connect(&node));
     loud.run("SET k v");
     let before = loud.run("OBJECT FREQ k");
@@ -350,4 +350,13 @@ fn a_request_beyond_the_memory_of_all_clients_does_not_run() {
     assert!(set(700_000).is_ok(), "its buffer is not much larger than the request");
     assert!(set(1_000_000).is_err());
     expect(&node, "STRLEN k -> :700000");
+}
+
+#[test]
+fn a_killed_client_need_not_wait_for_the_commands_behind_the_kill() {
+    let node = Process::node(&["--enable-debug-command", "yes"]);
+    let (mut victim, mut killer) = (Wire::connect(&node), Wire::connect(&node));
+    assert_eq!(victim.run("PING"), "+PONG");
+    killer.send_bytes(b"CLIENT KILL TYPE normal\r\nDEBUG SLEEP 86400\r\n");
+    assert!(victim.is_closed());
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use crate::support::wire::expect;
 use crate::support::{Process, eventually, until};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
@@ -193,4 +194,19 @@ fn a_signal_does_not_end_a_node_that_cannot_save() {
     assert_eq!(node.run::<String>(&["GET", "a"]).unwrap(), "1");
     let _ = node.run::<()>(&["SHUTDOWN", "NOSAVE"]);
     node.wait_until_gone();
+}
+
+#[test]
+fn a_snapshot_is_added_to_the_present_data_whole_or_not_at_all() {
+    let script = r#"MSET both saved only-saved 1 -> +OK
+        SAVE -> +OK
+        FLUSHDB -> +OK
+        MSET both present only-present 2 -> +OK
+        DEBUG RELOAD NOSAVE NOFLUSH -> -ERR Error trying to load the RDB dump: the snapshot does not fit the present data: the key "both" exists; MERGE replaces keys and libraries of the same name
+        MGET both only-saved only-present -> *["present" $-1 "2"]
+        DEBUG RELOAD NOSAVE NOFLUSH MERGE -> +OK
+        MGET both only-saved only-present -> *["saved" "1" "2"]
+        DEBUG RELOAD NOSAVE -> +OK
+        MGET both only-saved only-present -> *["saved" "1" $-1]"#;
+    expect(&Process::node(&["--enable-debug-command", "yes"]), script);
 }

@@ -248,10 +248,12 @@ fn a_stale_replica_refuses_reads_if_so_configured() {
     let args = ["--replica-serve-stale-data", "no"];
     let servers = [Process::redis(&args), Process::node(&args)];
     servers.iter().for_each(|server| server.run(&["REPLICAOF", "127.0.0.1", &port]).unwrap());
-    let [theirs, ours] =
-        servers.each_ref().map(|server| server.run::<String>(&["GET", "a"]).unwrap_err().to_string());
-    assert_eq!(ours, theirs);
-    assert!(ours.contains("MASTER is down"), "{ours}");
+    for command in [&["GET", "a"][..], &["PING"]] {
+        let [theirs, ours] =
+            servers.each_ref().map(|server| server.run::<String>(command).unwrap_err().to_string());
+        assert_eq!(ours, theirs);
+        assert!(ours.contains("MASTER is down"), "{ours}");
+    }
 }
 
 #[test]
@@ -302,4 +304,14 @@ fn a_shutdown_waits_for_replicas_and_who_asked_is_told_if_it_is_aborted() {
     master.wait_until_gone();
     assert_eq!(value(&replica, "last").as_deref(), Some("2"));
     assert!(master.log().contains("1 of 1 replicas are in sync"), "{}", master.log());
+}
+
+#[test]
+fn a_snapshot_for_a_replica_shows_as_a_save_in_progress() {
+    let master = Process::node(&["--rdb-key-save-delay", "1000000"]);
+    fill(&master);
+    let replica = replica_of(&master);
+    until("the snapshot is being made", || master.info("rdb_bgsave_in_progress") == "1");
+    drop(replica);
+    until("the snapshot is given up", || master.info("rdb_bgsave_in_progress") == "0");
 }

@@ -74,7 +74,7 @@ pub struct LoadedAof {
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// A file cannot be read or cut.
-    #[error("cannot read {}: {source}", path.display())]
+    #[error("{} cannot be read: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
@@ -124,7 +124,7 @@ pub enum LoadError {
         listed: u64,
     },
     /// A file contains invalid commands, or a command failed.
-    #[error("{}, at byte {offset}: {source}", path.display())]
+    #[error("{} {}, at byte {offset}: {source}", source.headline(), path.display())]
     Commands {
         /// The incr file.
         path: PathBuf,

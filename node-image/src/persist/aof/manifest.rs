@@ -37,7 +37,7 @@ pub struct Manifest {
     pub incr: Vec<ListedFile>,
 }
 
-/// A manifest that is not valid.
+/// A manifest that is not valid. Errors that Valkey knows too begin with its words, which people search for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct ManifestError {
@@ -64,9 +64,10 @@ impl Manifest {
             }
         }
         match manifest {
-            Self { base: None, ref incr, .. } if incr.is_empty() => {
-                Err(ManifestError { line: body.lines().count(), what: "it names no base and no incr file" })
-            }
+            Self { base: None, ref incr, .. } if incr.is_empty() => Err(ManifestError {
+                line: body.lines().count(),
+                what: "Found an empty AOF manifest: it names no base and no incr file",
+            }),
             manifest => Ok(manifest),
         }
     }
@@ -82,11 +83,11 @@ impl Manifest {
                 [key, value] if key == "type" => kind = Some(value.clone()),
                 [key, value] if key == "len" => len = Some(value.parse().map_err(|_| "len is no number")?),
                 [_, _] => {} // keys of newer servers
-                _ => return Err("it is not made of pairs of key and value"),
+                _ => return Err("Invalid AOF manifest file format: a key has no value"),
             }
         }
         let (Some(name), Some(seq), Some(kind)) = (name, seq, kind) else {
-            return Err("file, seq (a number above 0) or type is missing");
+            return Err("Invalid AOF manifest file format: file, seq (a number above 0) or type is missing");
         };
         if name.is_empty() {
             return Err("the file has no name");
@@ -96,14 +97,14 @@ impl Manifest {
         }
         let file = ListedFile { name, seq, len };
         match &*kind {
-            "b" if self.base.is_some() => return Err("a second base file"),
+            "b" if self.base.is_some() => return Err("Found duplicate base file information"),
             "b" => self.base = Some(file),
             "h" => self.history.push(file),
             "i" if self.incr.last().is_some_and(|last| last.seq >= seq) => {
-                return Err("the numbers of incr files do not ascend");
+                return Err("Found a non-monotonic sequence number among the incr files");
             }
             "i" => self.incr.push(file),
-            _ => return Err("a type that is none of b, h and i"),
+            _ => return Err("Unknown AOF file type: it is none of b, h and i"),
         }
         Ok(())
     }
@@ -187,16 +188,25 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for (text, error) in [
-            ("", "line 0: it names no base and no incr file"),
-            ("file a seq 1\n", "line 1: file, seq (a number above 0) or type is missing"),
-            ("file a seq 0 type b\n", "line 1: file, seq (a number above 0) or type is missing"),
-            ("file a seq 1 type b\nfile b seq 2 type b\n", "line 2: a second base file"),
-            ("file a seq 2 type i\nfile b seq 2 type i\n", "line 2: the numbers of incr files do not ascend"),
+            ("", "line 0: Found an empty AOF manifest: it names no base and no incr file"),
+            (
+                "file a seq 1\n",
+                "line 1: Invalid AOF manifest file format: file, seq (a number above 0) or type is missing",
+            ),
+            (
+                "file a seq 0 type b\n",
+                "line 1: Invalid AOF manifest file format: file, seq (a number above 0) or type is missing",
+            ),
+            ("file a seq 1 type b\nfile b seq 2 type b\n", "line 2: Found duplicate base file information"),
+            (
+                "file a seq 2 type i\nfile b seq 2 type i\n",
+                "line 2: Found a non-monotonic sequence number among the incr files",
+            ),
             ("file ../a seq 2 type i\n", "line 1: the file's name is a path"),
             ("file . seq 2 type i\n", "line 1: the file's name is a path"),
             ("file \"\" seq 2 type i\n", "line 1: the file has no name"),
-            ("file a seq 2 type x\n", "line 1: a type that is none of b, h and i"),
-            ("file a seq\n", "line 1: it is not made of pairs of key and value"),
+            ("file a seq 2 type x\n", "line 1: Unknown AOF file type: it is none of b, h and i"),
+            ("file a seq\n", "line 1: Invalid AOF manifest file format: a key has no value"),
             ("file a seq 1 type i len x\n", "line 1: len is no number"),
             (
                 "#kv-crc 00000000\nfile a seq 1 type i\n",

@@ -51,6 +51,17 @@ pub enum ReplayError {
     Torn,
 }
 
+impl ReplayError {
+    /// The words before the name of the file. They are those of Valkey, which runbooks and alerts on logs look for.
+    pub(super) fn headline(&self) -> &'static str {
+        match self {
+            Self::Torn => "Unexpected end of file reading the append only file",
+            Self::Refused(_) => "Cannot replay the append only file",
+            _ => "Bad file format reading the append only file",
+        }
+    }
+}
+
 /// The advice for the user.
 const CORRUPT: &str = "the file is corrupt: restore it, or let the node begin empty and copy from a replica, or, if the \
                        loss of all that follows is acceptable, cut it off there (truncate -s)";

@@ -1,6 +1,7 @@
 //! The socket of a client. It belongs either to the data thread or to an I/O thread.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::net::Shutdown;
 use std::os::fd::{AsRawFd, RawFd};
 
 use super::io_threads::Lent;
@@ -22,6 +23,17 @@ impl Stream {
         match self {
             Self::Own(_) => None,
             Self::Lent(lent) => Some(lent),
+        }
+    }
+
+    /// Lets the peer know now that the connection ends, although the requests of this tick may take long. TLS and I/O threads
+    /// have their own last words, so their peers learn it when the socket is closed.
+    pub fn hang_up(&self) {
+        if let Self::Own(socket) = self
+            && !socket.is_secured()
+        {
+            // The peer may have closed it first.
+            let _ = socket.tcp.shutdown(Shutdown::Write);
         }
     }
 

@@ -74,7 +74,7 @@ pub enum StartError {
     #[error("the directory (dir) is not this node's: {0}")]
     Foreign(#[from] Refusal),
     /// The data cannot be loaded.
-    #[error(transparent)]
+    #[error("Fatal error loading the DB: {0}")]
     Load(#[from] LoadError),
 }
 

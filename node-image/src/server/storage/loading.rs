@@ -8,11 +8,12 @@ use std::time::Duration;
 use mio::Events;
 
 use crate::command::Args;
-use crate::keyspace::Keyspace;
+use crate::keyspace::{At, Keyspace};
 use crate::persist::aof::{self, Aof, AofError, LoadOptions, Step};
 use crate::persist::rdb::{self, RdbError};
 use crate::persist::warn_of_modules;
 use crate::persist::watched::Watched;
+use crate::script::{Policy, Text};
 use crate::server::execution::propagate::{Beside, beside_data, select};
 use crate::server::{Clock, Ending, Event, Server};
 use crate::{notice, verbose, warning};
@@ -36,6 +37,11 @@ pub enum LoadError {
         /// The error in the snapshot.
         error: RdbError,
     },
+    /// A snapshot cannot be added to the present data.
+    #[error(
+        "the snapshot does not fit the present data: {0}; MERGE replaces keys and libraries of the same name"
+    )]
+    Conflict(String),
     /// The process was asked to end before everything was loaded.
     #[error("stopped while data were being loaded; the files are as they were")]
     Stopped,
@@ -194,15 +200,45 @@ impl Server {
     /// # Errors
     /// If the file cannot be read. The data is then unchanged.
     pub(crate) fn reload(&mut self) -> Result<(), LoadError> {
+        let (keyspace, libraries) = self.read_snapshot()?;
+        self.keyspace.replace_all(keyspace);
+        self.take_libraries(&libraries);
+        Ok(())
+    }
+
+    /// Adds the contents of the snapshot file to the data. With `replaces` they may have keys and libraries that exist.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or has a name that it must not have. The data is then unchanged.
+    pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
+        let (loaded, libraries) = self.read_snapshot()?;
+        let now = self.clock.unix_ms;
+        let databases = (0..loaded.databases()).map(|db| At { db, now });
+        let entries = || databases.clone().flat_map(|at| loaded.entries(at).map(move |entry| (at, entry)));
+        let taken = entries().find(|(at, entry)| !replaces && self.keyspace.peek(*at, entry.key).is_some());
+        if let Some((_, entry)) = taken {
+            return Err(LoadError::Conflict(format!("the key \"{}\" exists", entry.key.escape_ascii())));
+        }
+        let policy = if replaces { Policy::Replace } else { Policy::Append };
+        self.functions
+            .restore(&libraries, policy, None)
+            .map_err(|error| LoadError::Conflict(error.to_string()))?;
+        for (at, entry) in entries() {
+            self.keyspace.insert_loaded(at.db, entry.key, entry.value.to_value(), entry.expire_at);
+            self.keyspace.settle_touched(true);
+        }
+        Ok(())
+    }
+
+    /// The keys and the libraries of the snapshot file.
+    fn read_snapshot(&self) -> Result<(Keyspace, Vec<Text>), LoadError> {
         let path = self.storage.persistence.dump.clone();
         let opened = File::open(&path).map_err(|error| LoadError::Open { path: path.clone(), error })?;
         let empty = Keyspace::new(self.settings.databases).tracking_as(self.tunables.tracking);
         let loaded = rdb::load(BufReader::new(opened), empty)
             .map_err(|error| LoadError::Snapshot { path: path.clone(), error })?;
         warn_of_modules(&loaded.aux);
-        self.keyspace.replace_all(loaded.keyspace);
-        self.take_libraries(&loaded.aux.functions);
-        Ok(())
+        Ok((loaded.keyspace, loaded.aux.functions))
     }
 
     /// Replaces the data by the contents of the append-only file, if there is one.

@@ -122,7 +122,6 @@ impl Persistence {
     pub(crate) fn describe(&self, now: Instant, text: &mut String) {
         let saves = &self.saves;
         let mut line = |name: &str, value: &dyn Display| _ = write!(text, "{name}:{value}\r\n");
-        line("rdb_bgsave_in_progress", &u8::from(self.save.is_some()));
         line("rdb_last_save_time", &self.last_save);
         line("rdb_last_bgsave_status", &status(self.save_error.is_some()));
         line("rdb_last_bgsave_time_sec", &told(saves.last_seconds));
@@ -244,6 +243,11 @@ impl Server {
     /// Whether a background snapshot is running.
     pub(crate) fn is_saving(&self) -> bool {
         self.storage.persistence.save.is_some()
+    }
+
+    /// Whether a snapshot is being made, for the file or for replicas.
+    pub(crate) fn makes_snapshot(&self) -> bool {
+        self.is_saving() || self.replication.sync_job().is_some()
     }
 
     /// Requests a snapshot, which begins as soon as possible.
