@@ -113,8 +113,8 @@ fn clients(server: &Server, text: &mut String) {
 
 fn persistence(server: &Server, text: &mut String) {
     line!(text, "loading:{}", u8::from(server.storage.loading().is_some()));
+    line!(text, "async_loading:{}", u8::from(server.replication.loads_beside()));
     // Snapshots are made without a fork, so no memory is copied on write.
-    line!(text, "async_loading:0");
     line!(text, "current_cow_peak:0");
     line!(text, "current_cow_size:0");
     line!(text, "current_cow_size_age:0");

@@ -307,11 +307,12 @@ fn a_shutdown_waits_for_replicas_and_who_asked_is_told_if_it_is_aborted() {
 }
 
 #[test]
-fn a_snapshot_for_a_replica_shows_as_a_save_in_progress() {
+fn a_full_synchronisation_shows_on_both_sides() {
     let master = Process::node(&["--rdb-key-save-delay", "1000000"]);
     fill(&master);
     let replica = replica_of(&master);
     until("the snapshot is being made", || master.info("rdb_bgsave_in_progress") == "1");
+    until("the replica loads it", || replica.info("async_loading") == "1");
     drop(replica);
     until("the snapshot is given up", || master.info("rdb_bgsave_in_progress") == "0");
 }

@@ -149,10 +149,11 @@ pub(super) fn memory(server: &Server, text: &mut String) {
     line!(text, "mem_fragmentation_ratio:{:.2}", memory.fragmentation());
     line!(text, "mem_fragmentation_bytes:{}", difference(resident, used));
     line!(text, "mem_not_counted_for_evict:{}", server.uncounted_memory());
-    line!(text, "mem_replication_backlog:{}", backlog.memory() - backlog.surplus());
+    let for_replicas = server.backlog_for_replicas();
+    line!(text, "mem_replication_backlog:{}", backlog.memory() - for_replicas);
     line!(text, "mem_total_replication_buffers:{}", backlog.memory());
     line!(text, "mem_replicas_repl_buffer:0");
-    line!(text, "mem_clients_slaves:{}", server.clients.totals().replicas + backlog.surplus());
+    line!(text, "mem_clients_slaves:{}", server.clients.totals().replicas + for_replicas);
     line!(text, "mem_clients_normal:{}", server.clients.totals().normal());
     line!(text, "mem_cluster_links:0");
     line!(text, "mem_cluster_slot_import:0");

@@ -237,8 +237,7 @@ impl Server {
                 "READONLY This cluster follows {source}, and takes writes once spec.source is removed"
             )));
         }
-        if self.replication.link().is_some() && (self.tunables.replica_read_only || self.routing.is_managed())
-        {
+        if self.replication.link().is_some() && !self.is_writable_replica() {
             return refuse("READONLY You can't write against a read only replica.");
         }
         if self.holds_writes() {
@@ -267,6 +266,11 @@ impl Server {
             return Verdict::Refuse(out_of_memory());
         }
         Verdict::Run
+    }
+
+    /// Whether this node is a replica that takes writes of its own clients.
+    pub(crate) fn is_writable_replica(&self) -> bool {
+        self.replication.link().is_some() && !self.tunables.replica_read_only && !self.routing.is_managed()
     }
 
     /// Whether this node may add to the replication stream now.

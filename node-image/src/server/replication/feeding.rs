@@ -142,6 +142,11 @@ impl Server {
         self.log.trim(needed);
     }
 
+    /// The bytes of the backlog that statistics count as the output of replicas: those beyond its size, if there is a replica.
+    pub(crate) fn backlog_for_replicas(&self) -> usize {
+        self.clients.feeds().next().map_or(0, |_| self.log.history().backlog.surplus())
+    }
+
     /// The first position of the stream that nodes of this shard still need. This includes nodes that were fed until a
     /// moment ago: they may only be restarting, and should not need a full synchronisation. A node that lacks more than
     /// the limit for slow replicas is ignored. If memory is short, all absent nodes are.

@@ -12,7 +12,7 @@ mod staleness;
 use std::time::Instant;
 
 use super::Clock;
-use crate::replication::{ParentLink, SyncJob};
+use crate::replication::{ParentLink, Stage, SyncJob};
 
 /// The link to the parent, and the work for replicas.
 pub(crate) struct Replication {
@@ -90,6 +90,11 @@ impl Replication {
     #[inline]
     pub(super) fn sync_job(&self) -> Option<&SyncJob> {
         self.sync_job.as_ref()
+    }
+
+    /// Whether the parent's snapshot is being loaded while clients can read the old data.
+    pub(crate) fn loads_beside(&self) -> bool {
+        !self.is_away && self.link.as_ref().is_some_and(|link| matches!(link.stage, Stage::Syncing(_)))
     }
 
     /// Records that bytes of the stream have arrived. Returns whether this node has a parent.
