@@ -103,7 +103,7 @@ fn unpacked([a, b, c]: [u8; 3]) -> [u8; 4] {
 }
 
 /// The latest counts, by the hash of their strings. Redis writes a count into the header, which makes PFCOUNT a write.
-/// Here it stays a read. Short strings have no other place for their count than this one.
+/// Here it stays a read. A long string remembers its own count, and this table does that for short ones.
 struct Counts {
     hasher: RandomState,
     known: [Option<(u64, u64)>; 256],

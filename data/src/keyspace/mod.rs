@@ -545,7 +545,7 @@ impl Keyspace {
         self.swap_databases_at(a, b, 0)
     }
 
-    /// Like [`Keyspace::swap_databases`]. For clients that watch a key, one that has expired by `now` does not arrive.
+    /// Like [`Keyspace::swap_databases`]. For `WATCH`, keys that have expired by `now` count as missing.
     pub fn swap_databases_at(&mut self, a: usize, b: usize, now: u64) -> bool {
         if a.max(b) >= self.dbs.len() {
             return false;

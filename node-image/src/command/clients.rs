@@ -104,11 +104,6 @@ pub(super) fn unblock(server: &mut Server, key: ClientKey, args: Args<'_>) -> Co
     let id = u64::try_from(args.integer(2)?).ok();
     let found = server.clients.keys_where(|client| Some(client.id) == id);
     let unblocked = found.first().is_some_and(|found| server.end_wait(*found, error));
-    if let Some(client) =
-        found.first().and_then(|found| server.clients.get(*found)).filter(|_| unblocked && error)
-    {
-        server.tally.interrupted(client.last_command, "UNBLOCKED");
-    }
     server.reply(key).one_or_zero(unblocked);
     Ok(())
 }

@@ -39,9 +39,11 @@ pub static NODE: LazyLock<Table> = LazyLock::new(|| Table::new(COMMANDS.iter()))
 
 /// The commands of `sentinel-port`.
 pub static SENTINEL: LazyLock<Table> = LazyLock::new(|| {
-    let shared = NODE.all().filter(|spec| SHARED.contains(&spec.name));
-    let own: Vec<_> = on_server().sentinel.iter().copied().map(with_subcommands).collect();
-    Table::new(own.leak().iter().chain(shared))
+    // Clients need a Sentinel most while its node has lost the master.
+    let without_link = |spec: &CommandSpec| CommandSpec { flags: spec.flags.union(Flags::STALE), ..*spec };
+    let shared = NODE.all().filter(|spec| SHARED.contains(&spec.name)).map(without_link);
+    let all: Vec<_> = on_server().sentinel.iter().copied().map(with_subcommands).chain(shared).collect();
+    Table::new(all.leak().iter())
 });
 
 /// The commands on the server.

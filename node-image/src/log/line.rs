@@ -70,15 +70,15 @@ impl Form {
         let (pid, time) = (std::process::id(), self.stamp.text(entry.time));
         let role = if entry.role == 'S' { "replica" } else { "primary" };
         let level = entry.level.name();
-        let text = entry.text.replace(['\r', '\n'], " ");
+        let one_line = || entry.text.replace(['\r', '\n'], " ");
         match self.format {
-            Format::Legacy => format!("{pid}:{} {time} {} {text}\n", entry.role, entry.level.mark()),
+            Format::Legacy => format!("{pid}:{} {time} {} {}\n", entry.role, entry.level.mark(), one_line()),
             Format::Logfmt => {
-                let text = text.replace('"', "'");
+                let text = one_line().replace('"', "'");
                 format!("pid={pid} role={role} timestamp=\"{time}\" level={level} message=\"{text}\"\n")
             }
             Format::Json => {
-                let text = serde_json::Value::from(text);
+                let text = serde_json::Value::from(entry.text);
                 format!(
                     "{{\"pid\":{pid},\"role\":\"{role}\",\"timestamp\":\"{time}\",\"level\":\"{level}\",\"message\":{text}}}\n"
                 )
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(
             object,
             serde_json::json!({
-                "pid": pid, "role": "replica", "timestamp": "0", "level": "notice", "message": "a \"b\" c"
+                "pid": pid, "role": "replica", "timestamp": "0", "level": "notice", "message": "a \"b\"\nc"
             })
         );
     }

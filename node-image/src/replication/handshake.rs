@@ -351,8 +351,8 @@ impl Handshake {
             }
         }
         let reply = self.ask(&["PING"])?;
-        // A user of theirs that may replicate need not have the right to PING. A replica without a link says at PSYNC whether it
-        // can be followed.
+        // A user of theirs that may replicate need not have the right to PING. A parent that has lost its own link refuses
+        // PING, but may still accept PSYNC.
         if !["+", "-NOPERM", "-MASTERDOWN"].iter().any(|start| reply.starts_with(start)) {
             return Err(unexpected("PING", &reply));
         }

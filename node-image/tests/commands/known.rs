@@ -84,7 +84,12 @@ fn is_misread(name: &str, command: &[Vec<u8>]) -> bool {
         // Valkey overlooks places in a polygon that reaches far around the earth, most of all near a pole.
         "GEOSEARCH" | "GEOSEARCHSTORE" => longitudes_of_polygon(command) > 90.0,
         // The lowest index overflows in Valkey, and then means an element.
-        "LSET" | "LINDEX" => command.get(2).is_some_and(|index| parse_i64(index) == Some(i64::MIN)),
+        "LINDEX" => command.get(2).is_some_and(|index| parse_i64(index) == Some(i64::MIN)),
+        // Valkey cuts this index to 32 bits.
+        "LSET" => command
+            .get(2)
+            .and_then(|index| parse_i64(index))
+            .is_some_and(|index| i32::try_from(index).is_err()),
         // A negative offset gives nothing in a small sorted set, but counts from the end in a large one.
         _ if name.starts_with('Z') && name.contains("RANGE") => {
             command.windows(2).any(|pair| pair[0] == b"LIMIT" && pair[1].starts_with(b"-"))

@@ -272,6 +272,8 @@ fn a_master_that_becomes_a_replica_sends_those_away_who_wait() {
     Wire::connect(&node).run(&format!("REPLICAOF 127.0.0.1 {}", other.port));
     assert!(waits.read().starts_with("-UNBLOCKED force unblock"));
     assert!(waits.is_closed());
+    let stats = Wire::connect(&node).run("INFO errorstats");
+    assert!(stats.contains("errorstat_UNBLOCKED:count=1"), "{stats}");
 }
 
 #[test]

@@ -330,6 +330,16 @@ fn a_lost_master_is_down_to_one_then_to_all_and_is_replaced() {
 }
 
 #[test]
+fn a_sentinel_answers_while_its_node_refuses_stale_data() {
+    let shard = shard_with(&["--replica-serve-stale-data", "no"], 1, |_| {});
+    let replica = &shard.nodes[1];
+    shard.signal(&[0], Signal::KILL);
+    until("the data port refuses", || Wire::connect(replica).run("PING").starts_with("-MASTERDOWN"));
+    assert_eq!(sentinel(replica).run("PING"), "+PONG");
+    assert_eq!(listener(replica).run("PING"), "*[\"pong\" \"\"]");
+}
+
+#[test]
 fn a_master_without_a_lease_sends_clients_to_the_next_sentinel() {
     let shard = shard_with(&[], 2, short);
     let a = shard.master();

@@ -148,7 +148,7 @@ impl Value {
         Self::Str(Str::new(bytes))
     }
 
-    /// Loads the beginning of a collection into the processor's caches. The caller must seem to use the result.
+    /// Loads the beginning of a collection into the processor's caches. Pass the result to `black_box`, or the loads are optimised away.
     #[inline]
     pub(super) fn warm(&self) -> u8 {
         let packed = match self {

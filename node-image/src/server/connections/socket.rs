@@ -26,8 +26,8 @@ impl Stream {
         }
     }
 
-    /// Lets the peer know now that the connection ends, although the requests of this tick may take long. TLS and I/O threads
-    /// have their own last words, so their peers learn it when the socket is closed.
+    /// Ends the connection for the peer now; the socket itself is closed after the requests of this tick. The call does nothing
+    /// if TLS must still send its closing message, or if an I/O thread has the socket.
     pub fn hang_up(&self) {
         if let Self::Own(socket) = self
             && !socket.is_secured()

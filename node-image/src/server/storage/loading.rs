@@ -209,7 +209,7 @@ impl Server {
     /// Adds the contents of the snapshot file to the data. With `replaces` they may have keys and libraries that exist.
     ///
     /// # Errors
-    /// If the file cannot be read, or has a name that it must not have. The data is then unchanged.
+    /// If the file cannot be read, or if one of its keys or libraries exists and `replaces` is not set. The data is then unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
         let (loaded, libraries) = self.read_snapshot()?;
         let now = self.clock.unix_ms;

@@ -369,8 +369,16 @@ impl Server {
         }
     }
 
+    /// Ends a wait with an error whose code is `UNBLOCKED`. The statistics count the command as rejected.
+    pub(super) fn interrupt(&mut self, key: ClientKey, error: &str) {
+        if let Some(client) = self.clients.get(key) {
+            self.tally.interrupted(client.last_command, "UNBLOCKED");
+        }
+        self.tell(key, error);
+    }
+
     fn force_out(&mut self, key: ClientKey) {
-        self.tell(key, UNBLOCKED);
+        self.interrupt(key, UNBLOCKED);
         if let Some(client) = self.clients.get_mut(key) {
             client.closing = true;
         }

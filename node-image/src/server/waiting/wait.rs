@@ -118,7 +118,7 @@ impl Server {
                 }
             }
         }
-        self.tell(key, "UNBLOCKED client unblocked via CLIENT UNBLOCK");
+        self.interrupt(key, "UNBLOCKED client unblocked via CLIENT UNBLOCK");
         true
     }
 
@@ -135,7 +135,7 @@ impl Server {
         self.waits.clients = others;
         for key in waiting {
             self.unblock(key);
-            self.tell(key, UNBLOCKED);
+            self.interrupt(key, UNBLOCKED);
         }
     }
 
