@@ -354,7 +354,7 @@ fn a_request_beyond_the_memory_of_all_clients_does_not_run() {
 
 #[test]
 fn a_killed_client_need_not_wait_for_the_commands_behind_the_kill() {
-    let node = Process::node(&["--enable-debug-command", "yes"]);
+    let node = Process::node(&["--enable-debug-command", "yes", "--io-threads", "1"]);
     let (mut victim, mut killer) = (Wire::connect(&node), Wire::connect(&node));
     assert_eq!(victim.run("PING"), "+PONG");
     killer.send_bytes(b"CLIENT KILL TYPE normal\r\nDEBUG SLEEP 86400\r\n");
