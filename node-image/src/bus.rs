@@ -61,6 +61,12 @@ impl Bus {
         self.is_current = true;
     }
 
+    /// The number of nodes to send to.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.lines.len()
+    }
+
     /// Whether there is anybody to send to.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::outside::{Address, Connection, OutsideError, connect};
 use crate::roster::{Card, Roster};
 
-/// How often a node is asked of which nothing is new.
+/// How often a node is asked of which nothing is new, unless the timeout for nodes is short.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long connecting, or an answer, may take.
@@ -36,6 +37,21 @@ pub struct Letter {
     /// The cards; left out if the other side is known to have the same.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cards: BTreeMap<NodeId, Card>,
+    /// The present state of the writer. Only answers have it, and none of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<Status>,
+}
+
+/// What a node says of itself besides its card. It changes often, and is neither stored nor passed on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Status {
+    /// The offset of its stream.
+    pub offset: u64,
+    /// Whether it is loading data, and so serves none.
+    pub loading: bool,
+    /// The nodes that it has not heard for too long.
+    pub misses: Vec<NodeId>,
 }
 
 impl Letter {
@@ -44,13 +60,20 @@ impl Letter {
     pub fn new(roster: &Roster) -> Self {
         let cards = roster.cards().clone();
         let digest = digest(&serde_json::to_vec(&cards).unwrap_or_default());
-        Self { from: roster.me(), digest, cards }
+        Self { from: roster.me(), digest, cards, status: None }
+    }
+
+    /// What a node tells one that it does not know: only its own card.
+    #[must_use]
+    pub fn to_stranger(roster: &Roster) -> Self {
+        let cards = BTreeMap::from([(roster.me(), roster.own())]);
+        Self { from: roster.me(), digest: String::new(), cards, status: None }
     }
 
     /// This letter without the cards.
     #[must_use]
     pub fn brief(&self) -> Self {
-        Self { from: self.from, digest: self.digest.clone(), cards: BTreeMap::new() }
+        Self { from: self.from, digest: self.digest.clone(), cards: BTreeMap::new(), status: None }
     }
 
     /// As it is sent.
@@ -78,6 +101,8 @@ pub struct Heard {
     pub local: Option<IpAddr>,
     /// What it answered.
     pub answer: Result<Letter, OutsideError>,
+    /// The sizes of the question and of the answer, if there was one.
+    pub bytes: Option<(usize, usize)>,
 }
 
 /// What there is to tell, in both forms.
@@ -89,16 +114,27 @@ struct Told {
 }
 
 /// What all threads tell: it changes while they wait.
-type Board = Arc<Mutex<Arc<Told>>>;
+#[derive(Debug, Default)]
+struct Board {
+    told: Mutex<Arc<Told>>,
+    /// By how many milliseconds the pause between two questions is shorter than [`INTERVAL`].
+    haste_ms: AtomicU64,
+}
 
 /// The threads that ask. They end when this is dropped, each after the question that it is at.
 #[derive(Debug, Default)]
 pub struct Exchange {
-    board: Board,
+    board: Arc<Board>,
     asking: BTreeMap<Whom, (Address, Sender<Address>)>,
 }
 
 impl Exchange {
+    /// Has each node asked at least four times within this time.
+    pub fn pace(&self, timeout: Duration) {
+        let haste = INTERVAL.saturating_sub(timeout / 4);
+        self.board.haste_ms.store(u64::try_from(haste.as_millis()).unwrap_or(0), Ordering::Relaxed);
+    }
+
     /// Has exactly these nodes told this from now on, each when it is asked next, or all at once if it is `urgent`. `tell` is
     /// called from the threads with what they answer.
     ///
@@ -112,7 +148,7 @@ impl Exchange {
         tell: impl Fn(Heard) + Clone + Send + 'static,
     ) -> io::Result<()> {
         let told = Told { digest: letter.digest.clone(), whole: letter.text(), brief: letter.brief().text() };
-        *self.board.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(told);
+        *self.board.told.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(told);
         self.asking.retain(|whom, _| addresses.contains_key(whom));
         for (whom, address) in addresses {
             if let Some((present, thread)) = self.asking.get_mut(&whom) {
@@ -138,16 +174,19 @@ fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Addr
     // What the other side is known to know.
     let mut known = String::new();
     loop {
-        let told = Arc::clone(&board.lock().unwrap_or_else(PoisonError::into_inner));
+        let told = Arc::clone(&board.told.lock().unwrap_or_else(PoisonError::into_inner));
         let letter = if known == told.digest { &told.brief } else { &told.whole };
-        let answer = ask(&mut connection, whom, &address, letter);
+        let text = ask(&mut connection, whom, &address, letter);
+        let bytes = text.as_ref().ok().map(|text| (letter.len(), text.len()));
+        let answer = text.and_then(|text| Ok(serde_json::from_slice::<Letter>(&text)?));
         let local = connection.as_ref().map(|connection| connection.local);
         match &answer {
             Ok(letter) => known.clone_from(&letter.digest),
             Err(_) => (connection, known) = (None, String::new()),
         }
-        tell(Heard { whom: whom.clone(), local: local.map(|local| local.ip()), answer });
-        let mut next = match news.recv_timeout(INTERVAL) {
+        tell(Heard { whom: whom.clone(), local: local.map(|local| local.ip()), answer, bytes });
+        let haste = Duration::from_millis(board.haste_ms.load(Ordering::Relaxed));
+        let mut next = match news.recv_timeout(INTERVAL.saturating_sub(haste)) {
             Ok(next) => Some(next),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
@@ -166,11 +205,11 @@ fn ask(
     whom: &Whom,
     address: &Address,
     letter: &str,
-) -> Result<Letter, OutsideError> {
+) -> Result<Vec<u8>, OutsideError> {
     let connection = match connection {
         Some(connection) => connection,
         none => none.insert(connect(address, TIMEOUT)?),
     };
     let how = if matches!(whom, Whom::Address(..)) { "MEET" } else { "KNOWN" };
-    connection.call_json(&["CLUSTER", "KV-EXCHANGE", how, letter])
+    connection.call(&["CLUSTER", "KV-EXCHANGE", how, letter])
 }

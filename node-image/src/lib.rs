@@ -12,6 +12,7 @@ pub mod courier;
 pub mod daemon;
 pub mod exchange;
 pub mod health;
+mod liveness;
 pub mod log;
 pub mod memory;
 pub mod names;

@@ -9,6 +9,7 @@
 //! collisions".
 
 mod offers;
+mod votes;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use kv_core::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 
 pub use offers::{Answer, Giving, Offer, Taking};
+pub use votes::majority;
 
 /// The most nodes in a roster.
 pub const MOST_NODES: usize = 1000;
@@ -75,6 +77,12 @@ pub struct Card {
     /// The nodes that a user has told this one to forget, and until when. The other nodes forget them, too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forgets: BTreeMap<NodeId, u64>,
+    /// The master that this replica wants to replace by a vote, and a number that is new for each bid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bids: Option<(NodeId, u64)>,
+    /// This master's votes: for each master that is to be replaced, the replica and the number of its bid.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub votes: BTreeMap<NodeId, (NodeId, u64)>,
 }
 
 /// What clients are told of a node, where other nodes use something else or nothing.
@@ -89,6 +97,9 @@ pub struct ForClients {
     pub port: Option<u16>,
     /// The availability zone. Empty if there is none.
     pub zone: String,
+    /// `cluster-replica-no-failover`, which `CLUSTER NODES` shows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_failover: bool,
 }
 
 impl ForClients {
@@ -127,6 +138,9 @@ pub struct Roster {
     /// Forgotten nodes, and until when they are not accepted from others.
     #[serde(default)]
     forgotten: BTreeMap<NodeId, u64>,
+    /// The highest epoch that this node knew before a soft reset.
+    #[serde(default)]
+    earlier_epoch: Epoch,
 }
 
 impl Roster {
@@ -134,7 +148,13 @@ impl Roster {
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         let cards = BTreeMap::from([(me, Card::default())]);
-        Self { me, cards, open: BTreeMap::new(), forgotten: BTreeMap::new() }
+        Self { me, cards, open: BTreeMap::new(), forgotten: BTreeMap::new(), earlier_epoch: Epoch(0) }
+    }
+
+    /// A roster with only this node, which has an empty card. Its next epoch will be higher than all known ones.
+    #[must_use]
+    pub fn alone(&self) -> Self {
+        Self { earlier_epoch: self.epoch(), ..Self::new(self.me) }
     }
 
     /// The id of this node.
@@ -221,7 +241,7 @@ impl Roster {
     /// The highest known epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.cards.values().map(|card| card.epoch).max().unwrap_or_default()
+        self.cards.values().map(|card| card.epoch).fold(self.earlier_epoch, Epoch::max)
     }
 
     /// Gives this node a higher epoch than all others, unless it has the highest one alone. Returns whether its epoch
@@ -264,13 +284,14 @@ impl Roster {
         self.amend(|own| {
             own.inherit_moves(&before);
             own.shard = before.shard.or(master);
-            (own.master, own.replaces, own.asks) = (None, master, None);
+            (own.master, own.replaces, own.asks, own.bids) = (None, master, None, None);
             (own.slots, own.epoch) = (slots.unwrap_or_default(), epoch);
         });
     }
 
-    /// Begins or ends this replica's request to swap places with its master.
+    /// Begins or ends this replica's request to swap places with its master. Either ends a bid.
     pub fn ask(&mut self, asks: bool) {
+        self.amend(|own| own.bids = None);
         self.amend(|own| own.asks = own.master.filter(|_| asks).map(|master| (master, own.revision + 1)));
     }
 
@@ -336,6 +357,7 @@ impl Roster {
             }
         }
         self.settle();
+        self.settle_votes();
         self.settle_offer();
         before.without(&self.owned())
     }

@@ -107,9 +107,9 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
             server.reply(key).ok();
         }
         (b"count-failure-reports", 3) => {
-            node_of(&nodes(server, key), args)?;
-            // Nodes do not report failures to each other. Each node, or its shard, finds out by itself.
-            server.reply(key).integer(0);
+            let id = node_of(&nodes(server, key), args)?.member.id;
+            let reports = server.failure_reports(id);
+            server.reply(key).count(reports);
         }
         (b"links", 2) => view::links(server, key),
         (other, _) => {

@@ -10,6 +10,7 @@ use kv_core::slot::SLOT_COUNT;
 
 use super::topology;
 use crate::resp::Reply;
+use crate::roster::Roster;
 use crate::server::{ClientKey, Routing, Server};
 
 /// What this node knows of another one.
@@ -24,12 +25,16 @@ pub(super) struct Node<'a> {
     suspected: bool,
     /// When this node last heard from it, in Unix milliseconds.
     heard_ms: u64,
+    /// Whether it has said that it is loading data, in a cluster without an operator.
+    loading: bool,
 }
 
 /// All nodes, as a client sees them.
 pub(super) fn nodes(server: &Server, key: ClientKey) -> Vec<Node<'_>> {
     let side = server.clients.side(key);
     let down = |id: NodeId| server.routing.map().is_some_and(|map| map.down.contains(&id));
+    let (liveness, me) = (server.liveness(), server.routing.id());
+    let is_loading = server.routing.roster().is_some() && server.status().loading;
     let nodes =
         server.routing.shards().flat_map(|config| config.members.iter().map(move |member| (config, member)));
     nodes
@@ -43,8 +48,14 @@ pub(super) fn nodes(server: &Server, key: ClientKey) -> Vec<Node<'_>> {
                 member,
                 address: server.routing.address_on(member.id, side),
                 down: down || hearing.is_some_and(|hearing| hearing.failed),
-                suspected: hearing.is_some_and(|hearing| hearing.down),
-                heard_ms: server.clock.unix_ms.saturating_sub(silent_ms),
+                suspected: hearing.is_some_and(|hearing| hearing.down)
+                    || liveness.silent().contains(&member.id),
+                heard_ms: liveness
+                    .heard_ms(member.id)
+                    .unwrap_or(server.clock.unix_ms.saturating_sub(silent_ms)),
+                loading: liveness
+                    .status(member.id)
+                    .map_or(member.id == me && is_loading, |status| status.loading),
             }
         })
         .collect()
@@ -78,6 +89,9 @@ impl Node<'_> {
         }
         if self.address.is_none() {
             flags.push("noaddr");
+        }
+        if server.routing.for_clients(self.member.id).is_some_and(|told| told.no_failover) {
+            flags.push("nofailover");
         }
         let address = match self.address.as_deref() {
             Some(address) => {
@@ -133,6 +147,12 @@ impl Node<'_> {
 }
 
 pub(super) fn info(server: &mut Server, key: ClientKey) {
+    let text = info_text(server, key);
+    server.reply(key).verbatim(&text);
+}
+
+/// The lines of `CLUSTER INFO`.
+pub(super) fn info_text(server: &Server, key: ClientKey) -> String {
     let routing = &server.routing;
     let shown = |shard: u16| routing.shown(shard).len();
     let assigned: usize = routing.shards().map(|config| shown(config.shard)).sum();
@@ -143,32 +163,58 @@ pub(super) fn info(server: &mut Server, key: ClientKey) {
     let lost = slots_of(|node| !node.usable());
     let suspected = slots_of(|node| node.usable() && node.suspected);
     let size = nodes.iter().filter(|node| node.is_master() && shown(node.config.shard) > 0).count();
-    let epoch = routing.shards().map(|config| config.epoch.0).max().unwrap_or(0);
+    let epochs = routing.shards().map(|config| config.epoch).chain(routing.roster().map(Roster::epoch));
+    let epoch = epochs.max().unwrap_or_default();
     let own = || routing.roster().map_or(0, |roster| roster.own().epoch.0);
     let mine = routing.config().map_or_else(own, |config| config.epoch.0);
     // Assigned slots are served even if others are not assigned. But scripts wait for `ok` until all slots are
     // assigned.
     let complete = assigned == usize::from(SLOT_COUNT) || !server.tunables.full_coverage;
-    let ok = complete && size > 0 && server.can_serve();
+    let is_up = if server.is_strict() { !server.is_cluster_down() } else { complete && size > 0 };
+    let ok = is_up && server.can_serve();
     // The state comes first, because some clients look only at the beginning.
-    let text = format!(
-        "cluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{}\r\n\
-         cluster_slots_pfail:{suspected}\r\ncluster_slots_fail:{lost}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n\
-         cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{mine}\r\ncluster_stats_messages_sent:0\r\n\
-         cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\ncluster_enabled:1\r\n",
-        if ok { "ok" } else { "fail" },
-        assigned - lost - suspected,
-        nodes.len().max(1),
-    );
-    server.reply(key).verbatim(&text);
+    let mut text = format!("cluster_state:{}\r\n", if ok { "ok" } else { "fail" });
+    let count = |is: &dyn Fn(&Node<'_>) -> bool| nodes.iter().filter(|node| is(node)).count() as u64;
+    let votes = |node: &Node<'_>| node.is_master() && shown(node.config.shard) > 0;
+    let (letters, publications) = (server.stats.letters, server.stats.publications);
+    for (name, number) in [
+        ("cluster_slots_assigned", assigned as u64),
+        ("cluster_slots_ok", (assigned - lost - suspected) as u64),
+        ("cluster_slots_pfail", suspected as u64),
+        ("cluster_slots_fail", lost as u64),
+        ("cluster_nodes_pfail", count(&|node| node.suspected && !node.down)),
+        ("cluster_nodes_fail", count(&|node| node.down)),
+        ("cluster_voting_nodes_pfail", count(&|node| node.suspected && !node.down && votes(node))),
+        ("cluster_voting_nodes_fail", count(&|node| node.down && votes(node))),
+        ("cluster_known_nodes", nodes.len().max(1) as u64),
+        ("cluster_size", size as u64),
+        ("cluster_current_epoch", epoch.0),
+        ("cluster_my_epoch", mine),
+        ("cluster_stats_messages_publish_sent", publications.sent),
+        ("cluster_stats_messages_sent", letters.sent + publications.sent),
+        ("cluster_stats_messages_publish_received", publications.received),
+        ("cluster_stats_messages_received", letters.received + publications.received),
+        ("cluster_stats_bytes_sent", letters.sent_bytes + publications.sent_bytes),
+        ("cluster_stats_bytes_received", letters.received_bytes + publications.received_bytes),
+        ("cluster_stats_pubsub_bytes_sent", publications.sent_bytes),
+        ("cluster_stats_pubsub_bytes_received", publications.received_bytes),
+        ("cluster_stats_module_bytes_sent", 0),
+        ("cluster_stats_module_bytes_received", 0),
+        ("total_cluster_links_buffer_limit_exceeded", 0),
+        ("cluster_enabled", 1),
+    ] {
+        let _ = write!(text, "{name}:{number}\r\n");
+    }
+    text
 }
 
 /// The nodes of each shard that clients are told about. The master comes first, whatever its state, because clients
-/// would take the slots of a missing shard for unassigned. The usable replicas follow.
+/// would take the slots of a missing shard for unassigned. The usable replicas follow, unless they are loading.
 fn listed_shards<'a>(nodes: &'a [Node<'a>]) -> impl Iterator<Item = (&'a Node<'a>, Vec<&'a Node<'a>>)> {
     nodes.iter().filter(|node| node.is_master() && node.address.is_some()).map(|master| {
-        let same =
-            |node: &&Node<'_>| node.config.shard == master.config.shard && !node.is_master() && node.usable();
+        let same = |node: &&Node<'_>| {
+            node.config.shard == master.config.shard && !node.is_master() && node.usable() && !node.loading
+        };
         (master, nodes.iter().filter(same).collect())
     })
 }
@@ -247,11 +293,15 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
     let (ip, port) = address.map_or(("", 0), |address| (address.ip.as_str(), address.port));
     let endpoint = address.and_then(|address| server.routing.endpoint(address)).unwrap_or_default();
     let hostname = address.map_or("", |address| server.routing.told_hostname(address));
-    let offset = if node.member.id == server.routing.id() { server.log.offset() } else { 0 };
+    let offset = if node.member.id == server.routing.id() {
+        server.log.offset()
+    } else {
+        server.liveness().status(node.member.id).map_or(0, |status| status.offset)
+    };
     let is_loading = node.member.id == server.routing.id() && server.storage.loading().is_some();
     let health = match node.down || address.is_none() {
         true => "fail",
-        false if is_loading => "loading",
+        false if is_loading || node.loading => "loading",
         false => "online",
     };
     let zone = node.zone(&server.routing);

@@ -117,7 +117,9 @@ fn exchange(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     let letter: Letter = serde_json::from_slice(args.at(3))
         .map_err(|error| CommandError::text(format!("ERR no letter of a node: {error}")))?;
     let answer = server.on_letter(key, &letter, args.is(2, "MEET"))?;
-    server.reply(key).bulk(answer.text().as_bytes());
+    let answer = Letter { status: Some(server.status()), ..answer }.text();
+    server.stats.count_letters(answer.len(), args.at(3).len());
+    server.reply(key).bulk(answer.as_bytes());
     Ok(())
 }
 
@@ -200,8 +202,8 @@ fn reset(server: &mut Server, args: Args<'_>) -> CommandResult {
     server.reset_cluster(hard).map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
-/// `CLUSTER FAILOVER`: this replica swaps places with its master. With `TAKEOVER` it becomes the master at once,
-/// whatever state the old one is in.
+/// `CLUSTER FAILOVER`: this replica swaps places with its master. With `FORCE` it becomes the master when most
+/// masters agree, and with `TAKEOVER` at once, whatever state the old one is in.
 fn take_over(server: &mut Server, args: Args<'_>) -> CommandResult {
     if roster(server)?.own().master.is_none() {
         return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
@@ -209,10 +211,7 @@ fn take_over(server: &mut Server, args: Args<'_>) -> CommandResult {
     match () {
         () if args.len() == 2 => server.ask_master(),
         () if args.is(2, "takeover") => revise(server, Roster::take_over),
-        () if args.is(2, "force") => Err(CommandError::text(
-            "ERR FORCE is not supported without an operator: there is no vote. CLUSTER FAILOVER TAKEOVER makes this replica the \
-             master at once, and what it has not got of its master's data is lost",
-        )),
+        () if args.is(2, "force") => server.ask_voters(),
         () => Err(CommandError::Syntax),
     }
 }

@@ -405,8 +405,6 @@ fn a_password_is_asked_for_and_a_replica_takes_over() {
     run(&nodes[0], &["SET", "k", "v"]).unwrap();
     let has = |node: &Process, needle: &str| text(node, &["INFO"]).contains(needle);
     until("both have it", || nodes[1..].iter().all(|node| has(node, "db0:keys=1")));
-    let refused = run(&nodes[1], &["CLUSTER", "FAILOVER", "FORCE"]).unwrap_err();
-    assert!(refused.to_string().contains("TAKEOVER"), "{refused}");
     run(&nodes[1], &["CLUSTER", "FAILOVER", "TAKEOVER"]).unwrap();
     run(&nodes[1], &["SET", "k", "w"]).unwrap();
     for node in [&nodes[0], &nodes[2]] {

@@ -1,17 +1,43 @@
 //! The values of `CONFIG SET`. A wrong one is refused in the words of Redis and Valkey, which tools look for.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 use kv_core::directive::{self, Directive, Kind, Problem, Value};
 
 /// The value that `text` gives a directive, or why it is refused.
 pub(super) fn parse(directive: &Directive, text: &str) -> Result<Value, String> {
-    let value = directive::parse_value(directive, &[text])
-        .map_err(|problem| objection(directive.kind, text, &problem))?;
+    let value = directive::parse_value(directive, &[text]).map_err(|problem| match directive.name {
+        "cluster-announce-hostname" | "cluster-announce-ip" => wrong_host(directive.name, text),
+        _ => objection(directive.kind, text, &problem),
+    })?;
+    let separates = |letter: char| letter.is_ascii_control() || " ,=\"'\\".contains(letter);
     match (directive.name, &value) {
         ("latency-tracking-info-percentiles", Value::Words(words)) => {
             words.iter().map(|word| percentile(word)).collect::<Result<_, _>>().map(Value::Words)
         }
+        ("cluster-announce-client-ipv4", _) if !text.is_empty() && text.parse::<Ipv4Addr>().is_err() => {
+            Err("Invalid IPv4 address".to_owned())
+        }
+        ("cluster-announce-client-ipv6", _) if !text.is_empty() && text.parse::<Ipv6Addr>().is_err() => {
+            Err("Invalid IPv6 address".to_owned())
+        }
+        ("cluster-announce-human-nodename", _) if text.contains(separates) => {
+            Err("the name has an invalid character".to_owned())
+        }
         _ => Ok(value),
     }
+}
+
+/// Why a text is no host that this directive can announce.
+fn wrong_host(name: &str, text: &str) -> String {
+    let fits = text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
+    match (name, fits) {
+        ("cluster-announce-ip", true) => "the address is too long",
+        ("cluster-announce-ip", false) => "the address has an invalid character",
+        (_, true) => "Hostnames must be less than 256 characters, and here at most 253",
+        (_, false) => "Hostnames may only contain alphanumeric characters, hyphens or dots",
+    }
+    .to_owned()
 }
 
 /// A percentile in its shortest form.
@@ -83,6 +109,12 @@ mod tests {
             ("latency-tracking-info-percentiles", "50 nan", "between [0.0,100.0]"),
             ("latency-tracking-info-percentiles", "50 x", "Invalid"),
             ("dbfilename", "../x", "without a path"),
+            ("cluster-announce-client-ipv4", "::1", "Invalid IPv4"),
+            ("cluster-announce-client-ipv6", "127.0.0.1", "Invalid IPv6"),
+            ("cluster-announce-ip", "a,b", "invalid character"),
+            ("cluster-announce-human-nodename", "a b", "invalid character"),
+            ("cluster-announce-hostname", "a?", "may only contain"),
+            ("cluster-announce-hostname", &"a".repeat(254), "at most 253"),
         ] {
             let why = parse(directive::lookup(name).unwrap(), text).unwrap_err();
             assert!(why.contains(expected), "{name} {text}: {why}");

@@ -95,9 +95,45 @@ pub struct Stats {
     pub acked_offset: u64,
     /// When the last acknowledgement was sent to the parent.
     pub last_ack: Instant,
+    /// What nodes without an operator have told each other about the cluster, without the messages for subscribers.
+    pub letters: Traffic,
+    /// The messages for subscribers that went to and came from other shards.
+    pub publications: Traffic,
+}
+
+/// Messages between this node and others. The bytes are those of their contents.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// The number of sent messages.
+    pub sent: u64,
+    /// Their size.
+    pub sent_bytes: u64,
+    /// The number of received messages.
+    pub received: u64,
+    /// Their size.
+    pub received_bytes: u64,
+}
+
+impl Traffic {
+    /// Counts a message that goes to so many nodes.
+    pub(crate) fn count_sent(&mut self, bytes: usize, nodes: usize) {
+        self.sent += nodes as u64;
+        self.sent_bytes += bytes as u64 * nodes as u64;
+    }
+
+    pub(crate) fn count_received(&mut self, bytes: usize) {
+        self.received += 1;
+        self.received_bytes += bytes as u64;
+    }
 }
 
 impl Stats {
+    /// Counts a question and its answer, by their sizes.
+    pub(crate) fn count_letters(&mut self, sent: usize, received: usize) {
+        self.letters.count_sent(sent, 1);
+        self.letters.count_received(received);
+    }
+
     /// `CONFIG RESETSTAT`: resets the counters that are meant for people.
     pub fn reset(&mut self) {
         *self = Self {
@@ -157,6 +193,8 @@ impl Stats {
             last_link_error: String::new(),
             acked_offset: 0,
             last_ack: now,
+            letters: Traffic::default(),
+            publications: Traffic::default(),
         }
     }
 }

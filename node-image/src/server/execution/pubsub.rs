@@ -289,6 +289,8 @@ impl Server {
         words.extend(only.map(|_| &b"LAST"[..]));
         let mut command = Vec::new();
         crate::resp::encode(&mut command, &words);
+        let nodes = if only.is_some() { 1 } else { self.execution.bus.len() };
+        self.stats.publications.count_sent(channel.len() + message.len(), nodes);
         if let Err(error) = self.execution.bus.send(&command, only) {
             crate::warning!("Cannot start a thread to send messages to another shard: {error}");
         }
@@ -312,6 +314,7 @@ impl Server {
     /// unless it was passed on before.
     pub(crate) fn hear_message(&mut self, args: Args<'_>) {
         let (channel, message, is_last) = (args.at(2), args.at(3), args.len() > 4);
+        self.stats.publications.count_received(channel.len() + message.len());
         let me = self.routing.id();
         let own = self.routing.shards().find(|config| config.member(me).is_some());
         let master = own.map(|config| config.master).filter(|_| !is_last && self.is_below_master());

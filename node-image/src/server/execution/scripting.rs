@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kv_core::slot::{Slot, key_slot};
+
 use super::busy::Busy;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
@@ -40,6 +42,8 @@ struct Rules {
     roomy: bool,
     /// The script has declared that it runs on a replica without a link.
     allows_stale: bool,
+    /// All keys must be in one slot (`kv-cluster-strict`).
+    one_slot: bool,
 }
 
 /// The state of a client that is set aside while a script uses its connection.
@@ -106,6 +110,8 @@ struct Run<'a> {
     wrote: bool,
     /// A command may have changed data.
     changed: bool,
+    /// The slot of the script's keys, if they must be in one and it is known.
+    slot: Option<Slot>,
 }
 
 impl Server {
@@ -169,7 +175,7 @@ impl Server {
             if !self.tunables.serve_stale {
                 self.allow(Flags::empty())?;
             }
-            return Ok(Rules { reads_only, roomy, allows_stale: false });
+            return Ok(Rules { reads_only, roomy, allows_stale: false, one_slot: false });
         };
         let refuse = |text: &'static str| Err(CommandError::text(text));
         let writes = !said.contains(ScriptFlags::NO_WRITES);
@@ -189,7 +195,8 @@ impl Server {
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
             );
         }
-        Ok(Rules { reads_only: !writes, roomy, allows_stale })
+        let one_slot = self.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
+        Ok(Rules { reads_only: !writes, roomy, allows_stale, one_slot })
     }
 
     /// Refuses a command that the node's state does not allow at the moment. A script cannot wait.
@@ -230,7 +237,8 @@ impl Server {
         let mut outcome = Ok(());
         self.atomically(|server| {
             let is_function = script.is_function;
-            let mut run = Run { server, key, request, is_function, rules, wrote: false, changed: false };
+            let mut run =
+                Run { server, key, request, is_function, rules, wrote: false, changed: false, slot: None };
             outcome = script.run(given, terms, &mut run, &mut result);
         });
         if let Some(client) = self.clients.get_mut(key) {
@@ -333,6 +341,9 @@ impl Run<'_> {
         if !is_here || server.shard.migrations().hold(client.db, spec, args) {
             return refuse("ERR Script attempted to access a non local key in a cluster node");
         }
+        if self.rules.one_slot {
+            keep_to_slot(&mut self.slot, self.request, spec, args)?;
+        }
         // A script that has begun to write is not stopped halfway because of the node's state.
         let changes = spec.flags.contains(Flags::WRITE);
         if !(changes && self.changed) {
@@ -349,6 +360,26 @@ impl Run<'_> {
         self.wrote |= writes;
         self.changed |= changes;
         Ok(())
+    }
+}
+
+/// Refuses a command whose keys are in another slot than the script's earlier ones, or those that `request` declares.
+#[cold]
+fn keep_to_slot(
+    slot: &mut Option<Slot>,
+    request: Args<'_>,
+    spec: &CommandSpec,
+    args: Args<'_>,
+) -> CommandResult {
+    let Some(used) = spec.keys.positions(args).first().map(|index| key_slot(args.at(*index))) else {
+        return Ok(());
+    };
+    let declared = || request.integer(2).is_ok_and(|keys| keys > 0).then(|| key_slot(request.at(3)));
+    match *slot.get_or_insert_with(|| declared().unwrap_or(used)) == used {
+        true => Ok(()),
+        false => {
+            Err(CommandError::text("ERR Script attempted to access keys that do not hash to the same slot"))
+        }
     }
 }
 

@@ -144,6 +144,11 @@ impl Server {
                 "ERR this cluster has several shards, and database 0 only: SELECT 0 first",
             ));
         }
+        if self.is_cluster_down()
+            && let Some(error) = self.refusal_while_down(slot, any)
+        {
+            return Verdict::Redirect(error);
+        }
         let asking = client.session.as_ref().is_some_and(|session| session.asking);
         if opens && let Some(verdict) = self.route_open(slot, found, asking, any) {
             return verdict;

@@ -8,7 +8,7 @@ use crate::server::Server;
 use crate::warning;
 
 impl Server {
-    /// Writes these directives into the card of this node.
+    /// Writes these directives into the card of this node, and applies those about the state of the cluster.
     pub(in crate::server) fn update_card(&mut self) {
         let settings = &self.config.settings;
         let tls = settings.bool("tls-cluster");
@@ -23,6 +23,7 @@ impl Server {
             ipv6: self.address_in::<Ipv6Addr>("cluster-announce-client-ipv6"),
             port: port(if tls { "cluster-announce-client-tls-port" } else { "cluster-announce-client-port" }),
             zone: settings.text("availability-zone").to_owned(),
+            no_failover: settings.bool("cluster-replica-no-failover"),
         };
         let revised = self.revise(|roster| {
             roster.amend(|own| {
@@ -38,6 +39,7 @@ impl Server {
         if let Err(error) = revised {
             warning!("{error}");
         }
+        self.judge_cluster();
     }
 
     /// The address in a directive, if it is set and of this kind.

@@ -10,6 +10,7 @@ mod opinion;
 mod role;
 pub(super) mod routing;
 mod unmanaged;
+mod vigil;
 
 /// The lease of this node, and its dealings with other shards.
 pub(crate) struct Shard {
@@ -20,6 +21,7 @@ pub(crate) struct Shard {
     herald: herald::Herald,
     /// The other nodes of a cluster without an operator.
     neighbours: unmanaged::Neighbours,
+    vigil: vigil::Vigil,
     /// Slots that are moving from or to another shard.
     moves: moves::Moves,
     /// Keys that are being sent to other servers.
@@ -33,6 +35,7 @@ impl Shard {
             isolated: false,
             herald: herald::Herald::default(),
             neighbours: unmanaged::Neighbours::default(),
+            vigil: vigil::Vigil::default(),
             moves: moves::Moves::default(),
             migrations: migrate::Migrations::default(),
         }

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
+use super::vigil::Vigil;
 use crate::command::CommandError;
 use crate::exchange::{Exchange, Heard, Letter, Whom};
 use crate::outside::{Address, Login};
 use crate::persist::{StateError, random_node_id};
-use crate::roster::{Card, MOST_NODES, Roster};
+use crate::roster::{Card, MOST_NODES, Roster, majority};
 use crate::server::{ClientKey, Event, Server};
 use crate::{notice, warning};
 
@@ -20,8 +21,6 @@ use crate::{notice, warning};
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     exchange: Exchange,
-    /// When each node was last heard.
-    heard: BTreeMap<NodeId, Instant>,
     /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
     linked: BTreeMap<NodeId, u64>,
     /// The nodes that this node takes for down.
@@ -105,6 +104,7 @@ impl Server {
         self.invalidate_foreign_keys();
         self.forget_foreign_costs();
         self.execution.outdate_bus();
+        self.judge_cluster();
         self.retry_held();
         self.tell_neighbours();
     }
@@ -154,7 +154,7 @@ impl Server {
         if self.shard.neighbours.meeting.len() >= MOST_NODES {
             return Err(CommandError::text("ERR too many nodes are to be met: try again later"));
         }
-        let until = self.clock.instant + self.node_timeout().max(Duration::from_secs(1));
+        let until = self.clock.instant + self.node_timeout();
         self.shard.neighbours.meeting.insert(address, until);
         self.tell_neighbours();
         Ok(())
@@ -166,7 +166,7 @@ impl Server {
     /// If the roster cannot be written. Nothing has changed then.
     pub(crate) fn reset_cluster(&mut self, hard: bool) -> Result<(), StateError> {
         self.routing.reset_roster(hard)?;
-        self.shard.neighbours = Neighbours::default();
+        (self.shard.neighbours, self.shard.vigil) = (Neighbours::default(), Vigil::default());
         self.after_revision();
         self.delete_copy();
         Ok(())
@@ -202,11 +202,31 @@ impl Server {
     pub(crate) fn ask_master(&mut self) -> Result<(), CommandError> {
         if self.replication.link().is_none_or(|link| link.client().is_none()) {
             return Err(CommandError::text(
-                "ERR Master is down or failed, please use CLUSTER FAILOVER TAKEOVER: what this replica has not got of its data \
+                "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE or TAKEOVER: what this replica has not got of its data \
                  is lost then",
             ));
         }
         self.revise(|roster| roster.ask(true)).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+        self.shard.neighbours.asks_until = Some(self.clock.instant + CHANGE_TIMEOUT);
+        Ok(())
+    }
+
+    /// `CLUSTER FAILOVER FORCE` without an operator: this replica asks the masters for their votes, and takes over
+    /// when it has most of them.
+    ///
+    /// # Errors
+    /// If too few masters answer, or if the bid cannot be written.
+    pub(crate) fn ask_voters(&mut self) -> Result<(), CommandError> {
+        let voters = self.routing.roster().map(Roster::voters).unwrap_or_default();
+        let heard = voters.iter().filter(|id| !self.liveness().silent().contains(id)).count();
+        if heard < majority(voters.len()) {
+            return Err(CommandError::text(format!(
+                "ERR FORCE needs the votes of most masters with slots, and this replica hears {heard} of {}. CLUSTER FAILOVER \
+                 TAKEOVER needs no vote",
+                voters.len()
+            )));
+        }
+        self.revise(Roster::bid).map_err(|error| CommandError::text(format!("ERR {error}")))?;
         self.shard.neighbours.asks_until = Some(self.clock.instant + CHANGE_TIMEOUT);
         Ok(())
     }
@@ -244,15 +264,16 @@ impl Server {
         self.shard.neighbours.letter.is_some()
     }
 
-    fn node_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.settings.number("cluster-node-timeout"))
-    }
-
     /// Handles the answer of another node.
-    pub(in crate::server) fn on_heard(&mut self, Heard { whom, local, answer }: Heard) {
+    pub(in crate::server) fn on_heard(&mut self, Heard { whom, local, answer, bytes }: Heard) {
+        if let Some((sent, received)) = bytes {
+            self.stats.count_letters(sent, received);
+        }
         if let Whom::Node(id) = whom {
+            let own = answer.as_ref().ok().filter(|letter| letter.from == id);
+            self.shard.vigil.liveness.note(id, own.and_then(|letter| letter.status.clone()));
             let linked = &mut self.shard.neighbours.linked;
-            match answer.as_ref().is_ok_and(|letter| letter.from == id) {
+            match own.is_some() {
                 true => _ = linked.entry(id).or_insert(self.clock.unix_ms),
                 false => _ = linked.remove(&id),
             }
@@ -275,22 +296,20 @@ impl Server {
         }
     }
 
-    /// `CLUSTER KV-EXCHANGE`: handles the letter of another node. Returns the answer.
+    /// `CLUSTER KV-EXCHANGE`: handles the letter of another node. Returns the answer. An unknown node that does not
+    /// introduce itself by `MEET` is not listened to. It gets only this node's card, and so learns of a reset.
     ///
     /// # Errors
-    /// If the other node is unknown, and does not introduce itself by `MEET`.
+    /// If this node does not talk to others yet.
     pub(crate) fn on_letter(
         &mut self,
         key: ClientKey,
         letter: &Letter,
         meets: bool,
     ) -> Result<Letter, CommandError> {
-        let known = |roster: &Roster| roster.cards().contains_key(&letter.from);
-        if !meets && !self.routing.roster().is_some_and(known) {
-            return Err(CommandError::text(format!(
-                "ERR Unknown node {}: introduce it by CLUSTER MEET",
-                letter.from
-            )));
+        let is_stranger = |roster: &&Roster| !meets && !roster.cards().contains_key(&letter.from);
+        if let Some(roster) = self.routing.roster().filter(is_stranger) {
+            return Ok(Letter::to_stranger(roster));
         }
         let local = self.clients.get(key).map(|client| client.local.ip());
         self.learn(letter, local, meets);
@@ -299,7 +318,7 @@ impl Server {
     }
 
     fn learn(&mut self, letter: &Letter, local: Option<IpAddr>, meets: bool) {
-        self.shard.neighbours.heard.insert(letter.from, self.clock.instant);
+        self.shard.vigil.liveness.hear(letter.from, (self.clock.instant, self.clock.unix_ms));
         self.learn_cards(letter, local, meets);
         if self.shard.neighbours.unheard.remove(&letter.from) && self.shard.neighbours.unheard.is_empty() {
             self.retry_held();
@@ -342,6 +361,9 @@ impl Server {
     /// writes the roster.
     pub(in crate::server) fn tend_unmanaged(&mut self) {
         if self.shard.neighbours.asks_until.is_some_and(|until| self.clock.instant >= until) {
+            if self.routing.roster().is_some_and(|roster| roster.own().bids.is_some()) {
+                warning!("CLUSTER FAILOVER FORCE is given up: too few masters have voted for this replica");
+            }
             match self.revise(|roster| roster.ask(false)) {
                 Ok(()) => self.shard.neighbours.asks_until = None,
                 Err(error) => crate::verbose!("{error}"),
@@ -352,20 +374,15 @@ impl Server {
         }
         self.heed_replicas();
         let Some(roster) = self.routing.roster() else { return };
-        let (now, timeout) = (self.clock.instant, self.node_timeout());
+        let now = self.clock.instant;
+        self.shard.neighbours.exchange.pace(self.node_timeout());
         self.shard.neighbours.linked.retain(|id, _| roster.cards().contains_key(id));
-        let heard = &mut self.shard.neighbours.heard;
-        heard.retain(|id, _| roster.cards().contains_key(id));
-        let others = roster.cards().keys().filter(|id| **id != roster.me());
-        let mut is_silent = |id: &NodeId| {
-            // A node that has just become known gets time to answer.
-            now.saturating_duration_since(*heard.entry(*id).or_insert(now)) > timeout
-        };
-        let down: Vec<NodeId> = others.copied().filter(|id| is_silent(id)).collect();
+        let down = self.find_down();
         if down != self.shard.neighbours.down {
             self.shard.neighbours.down = down;
             self.routing.show_roster(&self.shard.neighbours.down);
         }
+        self.judge_cluster();
         let waiting = self.shard.neighbours.meeting.len();
         self.shard.neighbours.meeting.retain(|_, until| now < *until);
         if self.shard.neighbours.meeting.len() < waiting {

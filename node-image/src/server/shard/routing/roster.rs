@@ -57,8 +57,8 @@ impl Routing {
     /// If the roster cannot be written, or no new id can be created. It is then unchanged.
     pub fn reset_roster(&mut self, hard: bool) -> Result<(), StateError> {
         let Some(present) = &self.roster else { return Ok(()) };
-        let id = if hard { random_node_id()? } else { present.me() };
-        let (before, mut roster) = (present.own(), Roster::new(id));
+        let mut roster = if hard { Roster::new(random_node_id()?) } else { present.alone() };
+        let (before, id) = (present.own(), roster.me());
         // The shard that the node leaves may have the node's id.
         let shard = if hard { None } else { Some(random_node_id()?) };
         roster.amend(|own| {

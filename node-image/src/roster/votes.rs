@@ -1,0 +1,138 @@
+//! `CLUSTER FAILOVER FORCE`: a replica replaces its master without that one's help, if most masters agree.
+//!
+//! The replica writes a bid into its card. Each master with slots votes in its own card, for one replica of each master
+//! at a time. A vote stays until the voter sees the bidder's card without the bid. That card shows whether the bidder
+//! has won, and travels with every later vote. So a second replica learns of the first one's success before it has
+//! enough votes, and no clock is needed.
+
+use kv_core::id::NodeId;
+
+use super::{Card, Roster};
+
+/// How many of so many masters are most of them.
+#[must_use]
+pub fn majority(masters: usize) -> usize {
+    masters / 2 + 1
+}
+
+impl Card {
+    /// The number of this replica's bid, if it wants to replace this master.
+    fn bid_against(&self, master: NodeId) -> Option<u64> {
+        let (against, number) = self.bids?;
+        (against == master && self.master == Some(master)).then_some(number)
+    }
+}
+
+impl Roster {
+    /// The masters that have slots. Only their votes count.
+    #[must_use]
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.owners().into_iter().filter(|(_, slots)| !slots.is_empty()).map(|(id, _)| id).collect()
+    }
+
+    /// Begins this replica's bid to replace its master. [`Roster::ask`] ends it.
+    pub fn bid(&mut self) {
+        self.amend(|own| (own.asks, own.bids) = (None, own.master.map(|master| (master, own.revision + 1))));
+    }
+
+    /// Votes for the bids of others, and takes over if the own bid has won.
+    pub(super) fn settle_votes(&mut self) {
+        if self.cards.values().all(|card| card.bids.is_none() && card.votes.is_empty()) {
+            return;
+        }
+        let (own, voters) = (self.own(), self.voters());
+        let mut votes = own.votes.clone();
+        votes.retain(|master, (bidder, number)| {
+            self.cards.get(bidder).and_then(|card| card.bid_against(*master)) == Some(*number)
+        });
+        for (id, card) in self.cards.iter().filter(|_| voters.contains(&self.me)) {
+            if let Some((master, number)) = card.bids.filter(|(master, _)| card.master == Some(*master)) {
+                votes.entry(master).or_insert((*id, number));
+            }
+        }
+        self.amend(|card| card.votes = votes);
+        let Some((master, number)) = own.bids else { return };
+        let agrees = |id: &&NodeId| {
+            self.cards.get(id).is_some_and(|card| card.votes.get(&master) == Some(&(self.me, number)))
+        };
+        if own.bid_against(master).is_none() {
+            self.amend(|card| card.bids = None);
+        } else if voters.iter().filter(agrees).count() >= majority(voters.len()) {
+            self.take_over();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::slot::SlotSet;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn id(index: usize) -> NodeId {
+        NodeId::from_bytes([index as u8 + 1; 20])
+    }
+
+    fn hear(nodes: &mut [Roster], to: usize, from: usize) {
+        let cards = nodes[from].cards.clone();
+        nodes[to].merge(&cards, 0);
+    }
+
+    /// Three masters, and two replicas of the first one.
+    fn cluster() -> Vec<Roster> {
+        let mut nodes: Vec<_> = (0..5).map(|index| Roster::new(id(index))).collect();
+        for (node, slot) in nodes.iter_mut().zip(0..) {
+            match slot {
+                0..3 => node.assign(&SlotSet::from_iter([slot]), node.me()),
+                _ => node.amend(|own| own.master = Some(id(0))),
+            }
+        }
+        (0..200).for_each(|turn| hear(&mut nodes, turn % 5, turn / 5 % 5));
+        nodes
+    }
+
+    fn ask(nodes: &mut [Roster], bidder: usize, voter: usize) {
+        hear(nodes, voter, bidder);
+        hear(nodes, bidder, voter);
+    }
+
+    #[test]
+    fn a_bid_needs_most_masters_and_old_votes_do_not_count() {
+        let mut nodes = cluster();
+        nodes[3].bid();
+        ask(&mut nodes, 3, 1);
+        ask(&mut nodes, 3, 4);
+        assert_eq!(nodes[3].owner(0), Some(id(0)));
+        nodes[3].ask(false);
+        nodes[3].bid();
+        ask(&mut nodes, 3, 2);
+        assert_eq!(nodes[3].owner(0), Some(id(0)));
+        ask(&mut nodes, 3, 1);
+        assert_eq!((nodes[3].owner(0), nodes[3].own().bids), (Some(id(3)), None));
+        hear(&mut nodes, 1, 3);
+        assert!(nodes[1].own().votes.is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn a_master_is_replaced_by_one_replica_only(
+            steps in prop::collection::vec((0usize..5, 0usize..5, 0u8..12), 0..120),
+        ) {
+            let mut nodes = cluster();
+            let mut winners = Vec::new();
+            for (node, other, what) in steps {
+                let follows_first = nodes[node].own().master == Some(id(0));
+                match what {
+                    0 => nodes[node].ask(false),
+                    1 | 2 if follows_first => nodes[node].bid(),
+                    _ => hear(&mut nodes, node, other),
+                }
+                if follows_first && nodes[node].own().master.is_none() {
+                    winners.push(node);
+                }
+            }
+            prop_assert!(winners.len() <= 1, "{winners:?}");
+        }
+    }
+}

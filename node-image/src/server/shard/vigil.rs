@@ -1,0 +1,127 @@
+//! A node without an operator watches the other nodes. With `kv-cluster-strict` it serves no keys while the cluster is
+//! down. [`crate::liveness`] decides.
+
+use std::time::Duration;
+
+use kv_core::id::NodeId;
+use kv_core::slot::{SLOT_COUNT, Slot};
+
+use crate::command::{CommandError, Flags};
+use crate::exchange::Status;
+use crate::liveness::{Liveness, Outage};
+use crate::server::Server;
+use crate::{notice, warning};
+
+/// The shortest silence after which a node counts as down. A shorter one could pass between two questions.
+const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What this node makes of the others' silence.
+#[derive(Debug, Default)]
+pub(super) struct Vigil {
+    pub(super) liveness: Liveness,
+    /// `kv-cluster-strict`, on a node without an operator.
+    is_strict: bool,
+    outage: Option<Outage>,
+}
+
+impl Server {
+    /// The silence after which a node counts as down.
+    pub(super) fn node_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.settings.number("cluster-node-timeout")).max(LEAST_TIMEOUT)
+    }
+
+    /// Whether this node refuses what a node of Redis Cluster refuses (`kv-cluster-strict`).
+    #[inline]
+    pub(crate) fn is_strict(&self) -> bool {
+        self.shard.vigil.is_strict
+    }
+
+    /// Whether this node is strict, and takes the cluster for down.
+    #[inline]
+    pub(crate) fn is_cluster_down(&self) -> bool {
+        self.shard.vigil.outage.is_some()
+    }
+
+    /// What this node has heard of the others. It is empty with an operator.
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.shard.vigil.liveness
+    }
+
+    /// The masters that clients see with slots.
+    fn masters_with_slots(&self) -> Vec<NodeId> {
+        self.routing.shards().filter(|config| !config.slots.is_empty()).map(|config| config.master).collect()
+    }
+
+    /// How many other masters with slots miss a node.
+    pub(crate) fn failure_reports(&self, id: NodeId) -> usize {
+        self.liveness().reports(id, &self.masters_with_slots())
+    }
+
+    /// What this node says of itself when it is asked.
+    pub(crate) fn status(&self) -> Status {
+        Status {
+            offset: self.log.offset(),
+            loading: self.storage.loading().is_some() || self.replication.is_away(),
+            misses: self.liveness().silent().iter().copied().collect(),
+        }
+    }
+
+    /// The nodes that clients are to see as failed now.
+    pub(super) fn find_down(&mut self) -> Vec<NodeId> {
+        let Some(roster) = self.routing.roster() else { return Vec::new() };
+        let me = roster.me();
+        let others = roster.cards().keys().copied().filter(|id| *id != me).collect();
+        let (now, timeout) = ((self.clock.instant, self.clock.unix_ms), self.node_timeout());
+        self.shard.vigil.liveness.find_silent(&others, now, timeout);
+        if !self.is_strict() {
+            return self.liveness().silent().iter().copied().collect();
+        }
+        let voters = self.masters_with_slots();
+        self.shard.vigil.liveness.find_failed(me, &voters);
+        self.liveness().failed().iter().copied().collect()
+    }
+
+    /// Decides whether the cluster is down. Waiting clients are sent away if it is.
+    pub(super) fn judge_cluster(&mut self) {
+        let is_strict = self.routing.roster().is_some() && self.config.settings.bool("kv-cluster-strict");
+        self.shard.vigil.is_strict = is_strict;
+        let outage = if is_strict { self.find_outage() } else { None };
+        if std::mem::replace(&mut self.shard.vigil.outage, outage) == outage {
+            return;
+        }
+        match outage {
+            Some(outage) => warning!("The cluster is down: {outage}"),
+            None => notice!("The cluster is up"),
+        }
+        self.retry_held();
+    }
+
+    fn find_outage(&mut self) -> Option<Outage> {
+        let assigned: usize = self.routing.shards().map(|config| config.slots.len()).sum();
+        let assigned = self.tunables.full_coverage.then_some(assigned >= usize::from(SLOT_COUNT));
+        let voters = self.masters_with_slots();
+        self.shard.vigil.liveness.outage(&voters, assigned, self.clock.instant)
+    }
+
+    /// The error for commands on a slot while the cluster is down; `None` if they may run all the same.
+    #[cold]
+    pub(in crate::server) fn refusal_while_down(&self, slot: Slot, any: Flags) -> Option<CommandError> {
+        let allows = |name| self.config.settings.bool(name);
+        let uses_data = any.intersects(Flags::WRITE | Flags::READONLY);
+        let text = match () {
+            () if self.routing.owner(slot).is_none() => "CLUSTERDOWN Hash slot not served",
+            () if any.contains(Flags::PUBSUB) && !uses_data => {
+                if allows("cluster-allow-pubsubshard-when-down") {
+                    return None;
+                }
+                "CLUSTERDOWN The cluster is down"
+            }
+            () if !allows("cluster-allow-reads-when-down") => "CLUSTERDOWN The cluster is down",
+            () if any.contains(Flags::WRITE) => {
+                "CLUSTERDOWN The cluster is down and only accepts read commands"
+            }
+            () => return None,
+        };
+        Some(CommandError::text(text))
+    }
+}
