@@ -348,7 +348,7 @@ impl<'a> Query<'a> {
             (Some(polygon), ..) => {
                 let centre = polygon.centre();
                 let reach = |place| polygon.contains(place).then(|| centre.distance(place));
-                self.find(set, scores_within(polygon.bounds()), reach)
+                self.find(set, scores_within(polygon.bounds(), centre), reach)
             }
             (None, Some(Centre::Given(centre) | Centre::Member(Some(centre))), Some(shape)) => {
                 self.find(set, shape.scores(centre), |place| shape.reach(centre, place))

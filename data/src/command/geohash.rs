@@ -157,8 +157,9 @@ impl Cell {
     }
 }
 
-/// The score ranges of a few cells that cover the box between its south-western and its north-eastern corner.
-pub(super) fn scores_within((least, greatest): (Place, Place)) -> Vec<(f64, f64)> {
+/// The score ranges of a few cells that cover the box between its south-western and its north-eastern corner. They
+/// are in the order in which Valkey searches around `centre`.
+pub(super) fn scores_within((least, greatest): (Place, Place), centre: Place) -> Vec<(f64, f64)> {
     /// The most cells in each direction.
     const SIDE: u32 = 4;
     let corners = |steps| (Cell::of(least, LATITUDES, steps), Cell::of(greatest, LATITUDES, steps));
@@ -168,7 +169,24 @@ pub(super) fn scores_within((least, greatest): (Place, Place)) -> Vec<(f64, f64)
     let Some((from, to)) = (1..=STEPS).rev().map(corners).find(are_few) else { return Vec::new() };
     let column =
         |longitude| (from.latitude..=to.latitude).map(move |latitude| Cell { longitude, latitude, ..from });
-    (from.longitude..=to.longitude).flat_map(column).map(Cell::scores).collect()
+    let mut cells: Vec<Cell> = (from.longitude..=to.longitude).flat_map(column).collect();
+    let corners = [
+        least,
+        greatest,
+        Place { latitude: greatest.latitude, ..least },
+        Place { latitude: least.latitude, ..greatest },
+    ];
+    let radius = corners.into_iter().map(|corner| centre.distance(corner)).fold(0.0, f64::max);
+    let bounds = Area {
+        longitudes: (least.longitude, greatest.longitude),
+        latitudes: (least.latitude, greatest.latitude),
+    };
+    let around = scores_around(centre, Shape::Circle { radius }.steps(centre.latitude), bounds);
+    cells.sort_by_cached_key(|cell| {
+        let turn = around.iter().position(|(from, to)| (*from..*to).contains(&cell.scores().0));
+        (turn.unwrap_or(around.len()), cell.bits())
+    });
+    cells.into_iter().map(Cell::scores).collect()
 }
 
 /// The area of a search around its centre. Sizes are in metres.
@@ -230,35 +248,39 @@ impl Shape {
 
     /// The score ranges of all cells that the shape may reach into, in the order of Redis.
     pub(super) fn scores(self, centre: Place) -> Vec<(f64, f64)> {
-        let bounds = self.bounds(centre);
-        let mut cell = Cell::of(centre, LATITUDES, self.steps(centre.latitude));
-        let narrow = cell.beside(0, 1).area().latitudes.1 < bounds.latitudes.1
-            || cell.beside(0, -1).area().latitudes.0 > bounds.latitudes.0
-            || cell.beside(1, 0).area().longitudes.1 < bounds.longitudes.1
-            || cell.beside(-1, 0).area().longitudes.0 > bounds.longitudes.0;
-        if narrow && cell.steps > 1 {
-            cell = Cell::of(centre, LATITUDES, cell.steps - 1);
-        }
-        let area = cell.area();
-        let is_reached = |(east, north): &(i32, i32)| {
-            cell.steps < 2
-                || !((*north < 0 && area.latitudes.0 < bounds.latitudes.0)
-                    || (*north > 0 && area.latitudes.1 > bounds.latitudes.1)
-                    || (*east < 0 && area.longitudes.0 < bounds.longitudes.0)
-                    || (*east > 0 && area.longitudes.1 > bounds.longitudes.1))
-        };
-        const AROUND: [(i32, i32); 9] =
-            [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
-        let mut cells: Vec<Cell> = Vec::new();
-        for (east, north) in AROUND.iter().filter(|way| is_reached(way)) {
-            let beside = cell.beside(*east, *north);
-            // If there are few cells, the one to the east can also be the one to the west.
-            if !cells.contains(&beside) {
-                cells.push(beside);
-            }
-        }
-        cells.into_iter().map(Cell::scores).collect()
+        scores_around(centre, self.steps(centre.latitude), self.bounds(centre))
     }
+}
+
+/// The score ranges of the cell of `centre` after about so many halvings, and of its neighbours that reach into `bounds`.
+fn scores_around(centre: Place, steps: u32, bounds: Area) -> Vec<(f64, f64)> {
+    let mut cell = Cell::of(centre, LATITUDES, steps);
+    let narrow = cell.beside(0, 1).area().latitudes.1 < bounds.latitudes.1
+        || cell.beside(0, -1).area().latitudes.0 > bounds.latitudes.0
+        || cell.beside(1, 0).area().longitudes.1 < bounds.longitudes.1
+        || cell.beside(-1, 0).area().longitudes.0 > bounds.longitudes.0;
+    if narrow && cell.steps > 1 {
+        cell = Cell::of(centre, LATITUDES, cell.steps - 1);
+    }
+    let area = cell.area();
+    let is_reached = |(east, north): &(i32, i32)| {
+        cell.steps < 2
+            || !((*north < 0 && area.latitudes.0 < bounds.latitudes.0)
+                || (*north > 0 && area.latitudes.1 > bounds.latitudes.1)
+                || (*east < 0 && area.longitudes.0 < bounds.longitudes.0)
+                || (*east > 0 && area.longitudes.1 > bounds.longitudes.1))
+    };
+    const AROUND: [(i32, i32); 9] =
+        [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
+    let mut cells: Vec<Cell> = Vec::new();
+    for (east, north) in AROUND.iter().filter(|way| is_reached(way)) {
+        let beside = cell.beside(*east, *north);
+        // If there are few cells, the one to the east can also be the one to the west.
+        if !cells.contains(&beside) {
+            cells.push(beside);
+        }
+    }
+    cells.into_iter().map(Cell::scores).collect()
 }
 
 #[cfg(test)]

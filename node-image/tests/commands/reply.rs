@@ -101,9 +101,6 @@ impl Reply {
             "HKEYS" | "HVALS" | "SMEMBERS" | "SINTER" | "SUNION" | "SDIFF" | "KEYS" | "SPOP" | "SORT" => {
                 self.map_all(|items| items.sort())
             }
-            "GEOSEARCH" if has("BYPOLYGON") && !(has("ASC") || has("DESC")) => {
-                self.map_all(|items| items.sort())
-            }
             "XINFO" => self.without_layout(strict),
             "XREADGROUP" if has("CLAIM") => self.without_idle_times(),
             // How long an entry has been pending.
