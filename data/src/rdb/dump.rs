@@ -45,10 +45,17 @@ pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
     dump_in(Dialect::default(), value)
 }
 
-/// The payload of a value. The dialect matters only for a hash whose fields expire.
+/// The payload of a value. The dialect matters only for a hash whose fields expire, and for a stream.
 #[must_use]
 pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
+    /// The version that every Valkey reads.
+    const OF_VALKEY: u16 = 11;
     let (mut piece, layout) = (Piece::default(), Layout::of(value, dialect));
+    if let (Dialect::Valkey, ValueRef::Stream(stream)) = (dialect, value) {
+        piece.bytes.push(kind::STREAM_3);
+        piece.stream(stream, kind::STREAM_3);
+        return seal(piece.bytes, OF_VALKEY);
+    }
     piece.bytes.push(kind_of(value, layout));
     piece.value(value, layout);
     seal(piece.bytes, layout.version())

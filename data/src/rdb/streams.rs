@@ -1,7 +1,7 @@
 //! Streams in a snapshot: their blocks, the records about their entries, and the groups.
 //!
 //! They are written as in Redis 7.0. Older versions cannot read them, because they do not know the number of all
-//! entries ever added.
+//! entries ever added. Payloads in the dialect of Valkey also have the time at which each consumer last got an entry.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -22,11 +22,11 @@ impl Piece {
         self.number(id.seq);
     }
 
-    /// Writes a whole stream.
-    pub(super) fn stream(&mut self, stream: &Stream) {
+    /// Writes a whole stream, as a value of the type `kind`.
+    pub(super) fn stream(&mut self, stream: &Stream, kind: u8) {
         self.length(stream.nodes().len());
         stream.nodes().for_each(|(id, node)| self.stream_node(id, node));
-        self.stream_end(stream);
+        self.stream_end(stream, kind);
     }
 
     /// Writes a block.
@@ -36,7 +36,7 @@ impl Piece {
     }
 
     /// Writes the part of a stream that follows the last block.
-    pub(super) fn stream_end(&mut self, stream: &Stream) {
+    pub(super) fn stream_end(&mut self, stream: &Stream, kind: u8) {
         let Marks { len, first, last, deleted, added } = stream.marks();
         self.length(len);
         [last, first, deleted].into_iter().for_each(|id| self.id(id));
@@ -44,11 +44,11 @@ impl Piece {
         self.length(stream.groups().len());
         for (name, group) in stream.groups() {
             self.string(name);
-            self.group(group);
+            self.group(group, kind);
         }
     }
 
-    fn group(&mut self, group: &Group) {
+    fn group(&mut self, group: &Group, kind: u8) {
         self.id(group.last);
         self.number(group.read.unwrap_or(UNKNOWN));
         self.length(group.pending().len());
@@ -61,6 +61,9 @@ impl Piece {
         for (name, consumer) in group.consumers() {
             self.string(name);
             self.bytes.extend_from_slice(&consumer.seen_at.to_le_bytes());
+            if kind >= kind::STREAM_3 {
+                self.bytes.extend_from_slice(&consumer.active_at.unwrap_or(UNKNOWN).to_le_bytes());
+            }
             self.length(consumer.pending().len());
             consumer.pending().iter().for_each(|id| self.bytes.extend_from_slice(&id.to_bytes()));
         }

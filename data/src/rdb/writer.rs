@@ -115,7 +115,7 @@ impl Piece {
             ValueRef::ZSet(value) => {
                 value.iter().for_each(|(score, member)| self.element(Element::Scored(&member, score)));
             }
-            ValueRef::Stream(value) => self.stream(value),
+            ValueRef::Stream(value) => self.stream(value, kind::STREAM_2),
             ValueRef::Bloom(value) => {
                 self.number(blooms::id_of(value));
                 blooms::bloom_blocks(value).iter().for_each(|block| self.bytes.extend_from_slice(block));
@@ -280,7 +280,7 @@ impl RdbWriter {
                 return Some(id);
             }
         }
-        self.out.stream_end(stream);
+        self.out.stream_end(stream, kind::STREAM_2);
         None
     }
 

@@ -198,3 +198,13 @@ fn blocks_are_byte_for_byte_those_of_redis() {
     node.restart();
     assert!(value(dumped(node)) == expected, "after it was loaded");
 }
+
+#[test]
+fn a_payload_in_the_dialect_of_valkey_keeps_when_consumers_last_got_an_entry() {
+    let node = Process::node(&["--kv-rdb-dialect", "valkey"]);
+    expect(&node, "XGROUP CREATE s g $ MKSTREAM -> +OK\nXGROUP CREATECONSUMER s g never -> :1");
+    let payload: Vec<u8> = node.run(&["DUMP", "s"]).unwrap();
+    let () = redis::cmd("RESTORE").arg("copy").arg(0).arg(payload).query(&mut node.connect()).unwrap();
+    let consumers = Wire::connect(&node).run("XINFO CONSUMERS copy g");
+    assert!(consumers.contains(r#""inactive" :-1"#), "{consumers}");
+}
