@@ -5,7 +5,7 @@
 
 use bitflags::bitflags;
 
-use super::{Args, table};
+use super::{Args, Flags, as_asked, table};
 use crate::resp::parse_f64;
 
 bitflags! {
@@ -36,6 +36,8 @@ bitflags! {
         const STREAM = 1 << 10;
         /// `n`: a new key. `A` does not include this letter.
         const NEW = 1 << 11;
+        /// `m`: a key that a command reads does not exist. `A` does not include this letter.
+        const MISS = 1 << 12;
     }
 }
 
@@ -56,7 +58,8 @@ impl Events {
             'e' => Self::EVICTED,
             't' => Self::STREAM,
             'n' => Self::NEW,
-            'A' => Self::all().difference(Self::KEYSPACE.union(Self::KEYEVENT).union(Self::NEW)),
+            'm' => Self::MISS,
+            'A' => Self::all().difference(Self::KEYSPACE | Self::KEYEVENT | Self::NEW | Self::MISS),
             _ => Self::empty(),
         };
         letters.chars().fold(Self::empty(), |all, letter| all.union(of(letter)))
@@ -180,6 +183,21 @@ pub fn of_stream(args: Args<'_>) -> Option<(&[u8], Event)> {
 #[must_use]
 pub fn first_told(args: Args<'_>) -> Option<&[u8]> {
     matches!(name_of(args), "lmove" | "blmove" | "rpoplpush" | "brpoplpush").then(|| args.at(2))
+}
+
+/// The keys whose values a command reads, and of which it tells if they are missing. Destinations are not among them.
+#[must_use]
+pub fn read_keys(args: Args<'_>) -> Vec<&[u8]> {
+    let spec = table::lookup(args.at(0)).map(|spec| as_asked(spec, args));
+    let Some(spec) = spec.filter(|spec| spec.flags.intersects(Flags::READONLY | Flags::LOOKUP)) else {
+        return Vec::new();
+    };
+    let keys = spec.keys.positions(args).into_iter().map(|index| args.at(index));
+    match spec.name {
+        "sort" | "georadius" | "georadiusbymember" => keys.take(1).collect(),
+        name if name == "bitop" || name.ends_with("store") => keys.skip(1).collect(),
+        _ => keys.collect(),
+    }
 }
 
 /// The name of the command in the table.

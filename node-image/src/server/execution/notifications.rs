@@ -4,7 +4,7 @@ use kv_core::slot::key_slot;
 
 use crate::command::events::{self, Events};
 use crate::command::{Args, Effects};
-use crate::keyspace::Change;
+use crate::keyspace::{At, Change};
 use crate::server::{ClientKey, Scope, Server};
 
 impl Server {
@@ -26,6 +26,9 @@ impl Server {
     #[cold]
     fn tell_what_changed(&mut self, db: usize, args: Args<'_>, by: Option<ClientKey>) {
         self.keyspace.note_touched(false);
+        if self.tunables.events.contains(Events::MISS) {
+            self.tell_misses(db, args, by);
+        }
         if self.execution.effects.dirty() == 0 {
             return;
         }
@@ -60,6 +63,22 @@ impl Server {
             };
             for event in events {
                 self.tell_event(*db, key, event, by);
+            }
+        }
+    }
+
+    /// Sends `keymiss` for each key that the command has read, and that did not exist before it.
+    fn tell_misses(&mut self, db: usize, args: Args<'_>, by: Option<ClientKey>) {
+        let at = At { db, now: self.clock.unix_ms };
+        for key in events::read_keys(args) {
+            let first_change =
+                self.keyspace.touched().iter().find(|(of, name, _)| *of == db && **name == *key);
+            let was_missing = match first_change {
+                Some((.., change)) => *change == Change::Created,
+                None => self.keyspace.peek(at, key).is_none(),
+            };
+            if was_missing {
+                self.tell_event(db, key, (Events::MISS, "keymiss"), by);
             }
         }
     }
