@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use crate::support::wire::Wire;
 use crate::support::{Process, Run, until};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -62,4 +63,21 @@ fn an_idle_connection_takes_less_than_four_kilobytes() {
     each("that sent pieces and got eight kilobytes");
     let mut active = node.connect();
     assert_eq!(active.run::<usize>(&["DEL", "k"]).unwrap(), 1);
+}
+
+#[test]
+fn a_replica_gets_no_reply_within_its_stream() {
+    let node = Process::node(&[]);
+    for command in ["PING", "SET written 1", "REPLCONF ACK x", "NONSENSE"] {
+        let mut replica = Wire::connect(&node);
+        assert_eq!(replica.run("REPLCONF listening-port 1"), "+OK");
+        assert_eq!(replica.run("PING"), "+PONG");
+        replica.send(&["SYNC"]);
+        replica.read_snapshot();
+        replica.send_bytes(b"\nREPLCONF ACK 7\r\n");
+        until("the acknowledgement counts", || node.info("slave0").contains("offset=7,"));
+        replica.send(&command.split(' ').collect::<Vec<_>>());
+        assert!(replica.is_closed(), "{command}");
+    }
+    assert_eq!(Wire::connect(&node).run("DBSIZE"), ":0");
 }

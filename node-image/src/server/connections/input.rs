@@ -458,6 +458,7 @@ impl Server {
                 let done = match self.clients.get(key) {
                     Some(client) if client.is_parent() => self.apply(key, &args, bytes),
                     Some(client) if client.is_applied() => self.apply_import(key, &args, bytes),
+                    Some(client) if client.feed().is_some() => self.dispatch_of_replica(key, *spec, &args),
                     _ => args.is_empty() || self.dispatch(key, *spec, &names::translate(*spec, &args)),
                 };
                 if bytes.len() > self.tunables.large_requests.above && done {

@@ -7,6 +7,7 @@ pub mod failover;
 mod feeding;
 mod following;
 mod heartbeat;
+mod requests;
 mod staleness;
 
 use std::time::Instant;
