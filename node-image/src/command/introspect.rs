@@ -2,6 +2,8 @@
 
 pub(crate) mod access;
 pub(crate) mod categories;
+mod complexity;
+mod history;
 mod manual;
 mod usage;
 
@@ -206,10 +208,27 @@ fn document(reply: &mut Reply<'_>, spec: &CommandSpec) {
     let subcommands = table::subcommands_of(spec);
     let count = subcommands.clone().count();
     reply.bulk(spec.full_name.as_bytes());
-    reply.map(3 + usize::from(!usage.is_empty()) + usize::from(count > 0));
-    for (field, text) in [("summary", spec.summary), ("since", spec.since), ("group", group)] {
+    let mut texts = vec![("summary", spec.summary), ("since", spec.since), ("group", group)];
+    texts.extend(complexity::of(spec.full_name).map(|text| ("complexity", text)));
+    let history = history::of(spec.full_name);
+    reply.map(
+        texts.len()
+            + usize::from(!history.is_empty())
+            + usize::from(!usage.is_empty())
+            + usize::from(count > 0),
+    );
+    for (field, text) in texts {
         reply.bulk(field.as_bytes());
         reply.bulk(text.as_bytes());
+    }
+    if !history.is_empty() {
+        reply.bulk(b"history");
+        reply.set(history.len());
+        for (version, change) in history {
+            reply.array(2);
+            reply.bulk(version.as_bytes());
+            reply.bulk(change.as_bytes());
+        }
     }
     if !usage.is_empty() {
         reply.bulk(b"arguments");
