@@ -15,6 +15,8 @@ use crate::server::{ClientKey, Server, ServerCommand, row};
 /// The flags of commands that may not run in a transaction. A transaction's changes go to the append-only file as one
 /// piece. In the middle of it no such file may begin, and no snapshot may be made.
 const ALONE: Flags = Flags::ADMIN.union(Flags::NO_MULTI).union(Flags::PLAIN);
+/// The flags of commands that begin such work only after the transaction.
+const LATER: Flags = ALONE.difference(Flags::NO_MULTI);
 const ADMIN: Flags = ALONE.union(Flags::LOADING).union(Flags::STALE);
 const OPEN: Flags = Flags::LOADING.union(Flags::STALE).union(Flags::PLAIN);
 
@@ -57,12 +59,12 @@ pub const COMMANDS: &[ServerCommand] = &[
         shutdown,
     ),
     row(Group::Server, "save", 1, ALONE, "1.0.0", "Synchronously saves the database(s) to disk.", save),
-    row(Group::Server, "bgsave", -1, ALONE, "1.0.0", "Asynchronously saves the database(s) to disk.", bgsave),
+    row(Group::Server, "bgsave", -1, LATER, "1.0.0", "Asynchronously saves the database(s) to disk.", bgsave),
     row(
         Group::Server,
         "bgrewriteaof",
         1,
-        ALONE,
+        LATER,
         "1.0.0",
         "Asynchronously rewrites the append-only file to disk.",
         bgrewriteaof,
@@ -167,10 +169,12 @@ fn bgsave(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
     if args.len() > 2 || (args.len() == 2 && !scheduled) {
         return Err(CommandError::Syntax);
     }
-    match server.start_bgsave().map_err(|error| CommandError::text(format!("ERR {error}")))? {
+    let waits = server.is_executing(key) && !server.is_saving();
+    let outcome = if waits { Ok(Bgsave::Busy) } else { server.start_bgsave() };
+    match outcome.map_err(|error| CommandError::text(format!("ERR {error}")))? {
         Bgsave::Started => server.reply(key).simple("Background saving started"),
         Bgsave::Running => return Err(CommandError::text(IN_PROGRESS)),
-        Bgsave::Busy if scheduled => {
+        Bgsave::Busy if scheduled || waits => {
             server.schedule_bgsave();
             server.reply(key).simple("Background saving scheduled");
         }
@@ -188,7 +192,12 @@ fn bgrewriteaof(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResu
     if server.is_rewriting() {
         return Err(CommandError::text("ERR Background append only file rewriting already in progress"));
     }
-    let begun = server.ask_for_rewrite().map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    let begun = if server.is_executing(key) {
+        server.log.file_mut().schedule_rewrite();
+        false
+    } else {
+        server.ask_for_rewrite().map_err(|error| CommandError::text(format!("ERR {error}")))?
+    };
     let how = if begun { "started" } else { "scheduled" };
     server.reply(key).simple(format!("Background append only file rewriting {how}"));
     Ok(())

@@ -15,42 +15,66 @@ use kv_core::opinion::Trouble;
 
 pub(crate) use memory::{Memory, resident};
 
-use super::{Args, CommandResult};
+use self::Section::{Bytes, Text};
+use self::Shown::{ByName, Usually, WithAll};
+use super::{Args, CommandResult, cluster_view};
 use crate::server::{ClientKey, Kind, Server, Side};
 
-type Section = fn(&Server, &mut String);
+/// How the lines of a section are written.
+#[derive(Clone, Copy)]
+enum Section {
+    /// The same text for all clients.
+    Text(fn(&Server, &mut String)),
+    /// Bytes that may depend on the client, and need not be UTF-8.
+    Bytes(fn(&Server, ClientKey, &mut Vec<u8>)),
+}
 
-/// The sections, the words that select them, and whether a plain `INFO` includes them.
-const SECTIONS: [(&str, &[&str], bool, Section); 15] = [
-    ("Server", &["server"], true, process::server),
-    ("TLS", &["tls"], true, tls::tls),
-    ("Clients", &["clients"], true, clients),
-    ("Memory", &["memory"], true, memory::memory),
-    ("Persistence", &["persistence"], true, persistence),
-    ("Stats", &["stats"], true, stats::stats),
-    ("Replication", &["replication"], true, replication::replication),
-    ("CPU", &["cpu"], true, process::cpu),
-    ("Modules", &["modules", "module_list"], true, |_, _| {}),
-    ("Commandstats", &["commandstats"], false, stats::commands),
-    ("Errorstats", &["errorstats"], true, stats::errors),
-    ("Latencystats", &["latencystats"], false, stats::latencies),
-    ("Cluster", &["cluster"], true, cluster),
-    ("Scripting Engines", &["scriptingengines"], false, memory::engines),
-    ("Keyspace", &["keyspace"], true, keyspace),
+/// Which requests include a section without naming it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shown {
+    /// A plain `INFO`, and `INFO all`.
+    Usually,
+    /// `INFO all` and `INFO everything`.
+    WithAll,
+    /// None.
+    ByName,
+}
+
+/// A section: its title, the words that select it, which other requests include it, and its lines.
+type Row = (&'static str, &'static [&'static str], Shown, Section);
+
+const SECTIONS: [Row; 17] = [
+    ("Server", &["server"], Usually, Text(process::server)),
+    ("TLS", &["tls"], Usually, Text(tls::tls)),
+    ("Clients", &["clients"], Usually, Text(clients)),
+    ("Memory", &["memory"], Usually, Text(memory::memory)),
+    ("Persistence", &["persistence"], Usually, Text(persistence)),
+    ("Stats", &["stats"], Usually, Text(stats::stats)),
+    ("Replication", &["replication"], Usually, Text(replication::replication)),
+    ("CPU", &["cpu"], Usually, Text(process::cpu)),
+    ("Modules", &["modules", "module_list"], Usually, Text(|_, _| {})),
+    ("Commandstats", &["commandstats"], WithAll, Text(stats::commands)),
+    ("Errorstats", &["errorstats"], Usually, Bytes(stats::errors)),
+    ("Latencystats", &["latencystats"], WithAll, Text(stats::latencies)),
+    ("Cluster", &["cluster"], Usually, Text(cluster)),
+    ("Cluster Info", &["cluster_info"], WithAll, Bytes(cluster_info)),
+    ("Scripting Engines", &["scriptingengines"], WithAll, Text(memory::engines)),
+    ("Keyspace", &["keyspace"], Usually, Text(keyspace)),
+    ("Debug", &["debug"], ByName, Text(stats::event_loop)),
 ];
 
 /// The sections of clients on the Sentinel port of one side.
-fn sentinel_sections(side: Side) -> [(&'static str, &'static [&'static str], bool, Section); 5] {
-    let masters: Section = match side {
-        Side::Internal => |server, text| crate::sentinel::info(server, Side::Internal, text),
-        Side::External => |server, text| crate::sentinel::info(server, Side::External, text),
+fn sentinel_sections(side: Side) -> [Row; 5] {
+    let masters = match side {
+        Side::Internal => Text(|server, text| crate::sentinel::info(server, Side::Internal, text)),
+        Side::External => Text(|server, text| crate::sentinel::info(server, Side::External, text)),
     };
     [
-        ("Server", &["server"], true, process::sentinel),
-        ("Clients", &["clients"], true, clients),
-        ("CPU", &["cpu"], true, process::cpu),
-        ("Stats", &["stats"], true, stats::stats),
-        ("Sentinel", &["sentinel"], true, masters),
+        ("Server", &["server"], Usually, Text(process::sentinel)),
+        ("Clients", &["clients"], Usually, Text(clients)),
+        ("CPU", &["cpu"], Usually, Text(process::cpu)),
+        ("Stats", &["stats"], Usually, Text(stats::stats)),
+        ("Sentinel", &["sentinel"], Usually, masters),
     ]
 }
 
@@ -59,22 +83,29 @@ pub(super) fn info(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let says = |word: &str| (1..args.len()).any(|index| args.is(index, word));
     let all = says("all") || says("everything");
     let usual = args.len() == 1 || says("default");
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let sentinel = server.clients.get(key).is_some_and(|client| client.sentinel);
     let of_sentinel = sentinel_sections(server.clients.side(key));
     let sections = if sentinel { &of_sentinel[..] } else { &SECTIONS };
-    for (name, words, is_usual, section) in sections {
+    for (name, words, shown, section) in sections {
         // A node without a certificate shows the section TLS only when it is asked for.
         let applies = *name != "TLS" || server.tls.context().certificate.is_some();
-        if all || (applies && usual && *is_usual) || words.iter().any(|word| says(word)) {
-            if !text.is_empty() {
-                text.push_str("\r\n");
+        let is_included = (all && *shown != ByName) || (applies && usual && *shown == Usually);
+        if is_included || words.iter().any(|word| says(word)) {
+            let mut text = format!("{}# {name}\r\n", if bytes.is_empty() { "" } else { "\r\n" });
+            match section {
+                Text(write) => {
+                    write(server, &mut text);
+                    bytes.extend_from_slice(text.as_bytes());
+                }
+                Bytes(write) => {
+                    bytes.extend_from_slice(text.as_bytes());
+                    write(server, key, &mut bytes);
+                }
             }
-            let _ = write!(text, "# {name}\r\n");
-            section(server, &mut text);
         }
     }
-    server.reply(key).verbatim(&text);
+    server.reply(key).verbatim(&bytes);
     Ok(())
 }
 
@@ -148,6 +179,15 @@ fn cluster(server: &Server, text: &mut String) {
         line!(text, "kv_promised_epoch:{}", server.routing.promised());
         line!(text, "kv_state:{:?}", server.routing.state());
         peers(server, text);
+    }
+}
+
+/// The lines of `CLUSTER INFO`, without the one that the section Cluster has.
+fn cluster_info(server: &Server, key: ClientKey, bytes: &mut Vec<u8>) {
+    if server.tunables.cluster_enabled {
+        let text = cluster_view::info_text(server, key);
+        let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("cluster_enabled:"));
+        lines.for_each(|line| bytes.extend_from_slice(line.as_bytes()));
     }
 }
 

@@ -148,10 +148,9 @@ impl NodeStateFile {
     /// If another process writes that file or uses the whole directory, or if the state cannot be read or written, or
     /// is not valid.
     pub fn open_shared(dir: &Path, file: &str) -> Result<Self, StateError> {
-        let whole = lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockShared)?;
-        let own = hold(dir, file)?;
+        let locks = hold_shared(dir, file)?;
         let _ = fs::remove_abandoned(dir, |name| name == file);
-        Self::read(dir, vec![whole, own])
+        Self::read(dir, locks)
     }
 
     fn read(dir: &Path, locks: Vec<File>) -> Result<Self, StateError> {
@@ -265,6 +264,14 @@ pub(crate) fn hold(dir: &Path, name: &str) -> Result<File, StateError> {
         StateError::Locked { dir } => StateError::Taken { path: dir.join(name) },
         error => error,
     })
+}
+
+/// Like [`hold`], and also keeps the nodes of clusters away, which take the whole directory.
+///
+/// # Errors
+/// If another process holds one of the locks.
+pub(crate) fn hold_shared(dir: &Path, name: &str) -> Result<Vec<File>, StateError> {
+    Ok(vec![lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockShared)?, hold(dir, name)?])
 }
 
 fn lock(dir: &Path, name: &str, how: FlockOperation) -> Result<File, StateError> {

@@ -1,6 +1,6 @@
 //! Periodic work.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{ClientKey, Ending, Kind, Server};
 
@@ -38,6 +38,7 @@ impl Server {
         if self.is_cron_paused() {
             return;
         }
+        let began = Instant::now();
         self.tend_pauses();
         self.begin_expiry();
         if self.may_originate() {
@@ -76,6 +77,7 @@ impl Server {
             Ending::No | Ending::Now { .. } => {}
         }
         self.publish();
+        self.counters.turns_mut().cron += began.elapsed();
     }
 
     /// Checks some of the clients. Each client is checked at least once per second; there may be too many to check all

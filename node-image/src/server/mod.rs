@@ -253,7 +253,7 @@ impl Server {
             let timeout = if idle && self.io_threads.may_sleep() {
                 let next = self.waits.queues().next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
                 let now = Instant::now();
-                self.stats.busy += now.saturating_duration_since(began);
+                self.end_turn(now.saturating_duration_since(began));
                 Some(next.saturating_duration_since(now))
             } else {
                 None
@@ -264,7 +264,7 @@ impl Server {
             }
             self.clock = Clock::now();
             if timeout.is_none() {
-                self.stats.busy += self.clock.instant.saturating_duration_since(began);
+                self.end_turn(self.clock.instant.saturating_duration_since(began));
             }
             self.stats.turns += 1;
             self.shared.beat();

@@ -213,3 +213,23 @@ fn a_safe_shutdown_spares_a_master_with_slots() {
     assert!(node.run::<()>(&["SHUTDOWN", "SAFE"]).is_err());
     node.wait_until_gone();
 }
+
+#[test]
+fn files_go_to_another_directory_only_where_that_is_enabled_and_nothing_is_being_written() {
+    let neighbour = Process::node(&[]);
+    let taken = format!("CONFIG SET dir {}", neighbour.dir.path().display());
+    assert!(Wire::connect(&Process::node(&[])).run(&taken).ends_with("can't set protected config"));
+    let node = Process::node(&["--enable-protected-configs", "yes", "--appendonly", "yes"]);
+    let other = node.dir.path().join("other");
+    std::fs::create_dir(&other).unwrap();
+    let mut client = Wire::connect(&node);
+    assert!(client.run("CONFIG SET dir other").contains("the append-only file is in use"));
+    assert_eq!(client.run("CONFIG SET appendonly no"), "+OK");
+    for refused in [&taken, "CONFIG SET dir missing", "CONFIG SET dir secret"] {
+        assert!(client.run(refused).starts_with("-ERR CONFIG SET failed"), "{refused}");
+    }
+    expect(&node, "CONFIG SET dir other appendonly yes -> +OK\nSAVE -> +OK");
+    assert!(client.run("CONFIG GET dir").ends_with("/other\"]"));
+    assert!(other.join("dump.rdb").exists() && !node.dir.path().join("dump.rdb").exists());
+    until("the append-only file is there", || other.join("appendonlydir/appendonly.aof.manifest").exists());
+}

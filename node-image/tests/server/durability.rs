@@ -1,7 +1,7 @@
 //! What is on disk after a kill.
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use crate::support::wire::{Wire, expect};
+use crate::support::{CLOCK, Process, Run, until};
 
 #[test]
 fn with_appendfsync_always_nothing_acknowledged_is_lost() {
@@ -206,4 +206,69 @@ fn an_append_only_file_that_cannot_be_begun_is_refused() {
     let error = node.run::<()>(&["CONFIG", "SET", "appendonly", "yes"]).unwrap_err().to_string();
     assert!(error.contains("Unable to turn on AOF"), "{error}");
     assert_eq!(node.run::<Vec<String>>(&["CONFIG", "GET", "appendonly"]).unwrap(), ["appendonly", "no"]);
+}
+
+#[test]
+fn flushall_is_in_the_snapshot_before_its_reply() {
+    let mut node = Process::node(&["--save", "3600", "1"]);
+    expect(&node, "SET a 1 -> +OK\nSAVE -> +OK\nFLUSHALL -> +OK");
+    node.kill();
+    node.restart();
+    expect(&node, "DBSIZE -> :0");
+}
+
+#[test]
+fn files_that_a_transaction_asks_for_begin_and_end_after_it() {
+    let mut node = Process::node(&["--appendfsync", "always"]);
+    let mut client = Wire::connect(&node);
+    let mut around = |command: &str| {
+        ["MULTI", "INCR n", command, "INCR n"].into_iter().for_each(|line| drop(client.run(line)));
+        client.run("EXEC")
+    };
+    assert_eq!(around("CONFIG SET appendonly yes"), "*[:1 +OK :2]");
+    until("the first base is written", || node.info("aof_rewrites") == "1");
+    assert_eq!(around("BGREWRITEAOF"), "*[:3 +Background append only file rewriting scheduled :4]");
+    until("the second base is written", || node.info("aof_rewrites") == "2");
+    assert_eq!(around("BGSAVE"), "*[:5 +Background saving scheduled :6]");
+    until("the snapshot is written", || node.info("rdb_saves") == "1");
+    assert_eq!(around("CONFIG SET appendonly no"), "*[:7 +OK :8]");
+    assert_eq!(node.info("aof_enabled"), "0");
+    node.kill();
+    node.restart_with(&["--appendonly", "yes", "--aof-load-truncated", "no"]);
+    expect(&node, "GET n -> \"8\"");
+}
+
+#[test]
+fn a_node_does_not_end_before_its_first_append_only_file_is_complete() {
+    let mut node = Process::node(&[]);
+    // A directory in the place of the base makes the rewrite fail at its end.
+    let base = node.dir.path().join("appendonlydir/appendonly.aof.1.base.rdb");
+    std::fs::create_dir_all(&base).unwrap();
+    expect(&node, "SET a 1 -> +OK\nCONFIG SET appendonly yes -> +OK");
+    expect(&node, "SHUTDOWN NOSAVE -> -ERR Errors trying to SHUTDOWN. Check logs.");
+    expect(&node, "CONFIG SET appendonly no -> +OK");
+    std::fs::remove_dir(&base).unwrap();
+    let mut client = Wire::connect(&node);
+    client.send_bytes(b"CONFIG SET appendonly yes\r\nSET b 2\r\nSHUTDOWN NOSAVE\r\n");
+    node.wait_until_gone();
+    node.restart_with(&["--appendonly", "yes"]);
+    expect(&node, "MGET a b -> *[\"1\" \"2\"]");
+}
+
+#[test]
+fn the_tool_of_redis_cuts_the_append_only_file_at_a_time() {
+    let mut node = Process::node(&["--appendonly", "yes", "--aof-timestamp-enabled", "yes", CLOCK]);
+    let now = |node: &Process| node.run::<(u64, u64)>(&["TIME"]).unwrap().0;
+    expect(&node, "SET early 1 -> +OK");
+    let between = now(&node) + 1800;
+    node.set_clock("+3600");
+    until("it is later", || now(&node) > between);
+    expect(&node, "MULTI -> +OK\nDEL early -> +QUEUED\nSET late 1 -> +QUEUED\nEXEC -> *[:1 +OK]");
+    node.stop();
+    let mut tool = std::process::Command::new("redis-check-aof");
+    tool.args(["--truncate-to-timestamp", &between.to_string()]);
+    let cut = tool.arg(node.dir.path().join("appendonlydir/appendonly.aof.manifest")).output().unwrap();
+    assert!(cut.status.success(), "{cut:?}");
+    node.restart_with(&["--aof-load-truncated", "no"]);
+    expect(&node, "KEYS * -> *[\"early\"]");
 }

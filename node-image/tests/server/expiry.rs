@@ -135,3 +135,27 @@ fn a_client_that_waits_gets_nothing_from_a_key_that_expired_within_its_transacti
     }
     assert_eq!(reader.read(), r#"*["k" "fresh"]"#);
 }
+
+#[test]
+fn a_master_removes_at_its_start_what_has_expired_and_a_replica_waits_for_that() {
+    let mut master = Process::node(&["--enable-debug-command", "yes"]);
+    let mut replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    until("the replica follows", || replica.info("master_link_status") == "up");
+    expect(
+        &master,
+        "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nSET lasting 1 -> +OK\nHSETEX hash PX 1 FIELDS 1 f v -> :1",
+    );
+    fill(&master, "brief", 1000, 1);
+    until("the last one has expired", || master.run::<i64>(&["PTTL", "brief999"]).unwrap() == -2);
+    until("the replica has all", || replica.info("master_repl_offset") == master.info("master_repl_offset"));
+    [&master, &replica].into_iter().for_each(|node| expect(node, "SAVE -> +OK"));
+    master.kill();
+    replica.kill();
+    replica.restart();
+    expect(&replica, "DBSIZE -> :1001");
+    master.restart();
+    let loaded = ["rdb_last_load_keys_loaded", "rdb_last_load_keys_expired"].map(|name| master.info(name));
+    assert_eq!(loaded, ["1", "1000"]);
+    until("the removals have reached the replica", || replica.run::<u64>(&["DBSIZE"]).unwrap() == 1);
+    assert_eq!(master.info("sync_full"), "0");
+}

@@ -225,3 +225,43 @@ fn expired_keys_stay_while_the_periodic_work_is_paused() {
     client.run("DEBUG PAUSE-CRON 0");
     crate::support::until("the key is removed", || client.run("DBSIZE") == ":0");
 }
+
+#[test]
+fn info_names_the_valkey_that_it_follows_and_shows_its_event_loop_only_on_request() {
+    let node = Process::node(&[]);
+    assert!(node.info("valkey_version").starts_with("9."));
+    let mut client = Wire::connect(&node);
+    assert!(!client.run("INFO everything").contains("# Debug"));
+    assert_eq!(
+        Process::node(&["--cluster-enabled", "yes"])
+            .run::<String>(&["INFO", "cluster_info"])
+            .unwrap()
+            .lines()
+            .nth(1),
+        Some("cluster_state:fail")
+    );
+    client.send_bytes(&b"PING\r\n".repeat(50));
+    (0..50).for_each(|_| assert_eq!(client.read(), "+PONG"));
+    until("a turn with all of them is counted", || client.run("INFO debug").contains("per_cycle_max:50\\r"));
+    assert!(!client.run("INFO debug").contains("eventloop_duration_max:0\\r"));
+}
+
+#[test]
+fn errors_of_scripts_are_counted_under_their_bytes() {
+    let node = Process::node(&[]);
+    let mut connection = node.connect();
+    let script = b"return redis.error_reply('\xff\xfeBAD thing')";
+    let mut failing = Wire::connect(&node);
+    failing.send_bytes(&redis::cmd("EVAL").arg(&script[..]).arg(0).get_packed_command());
+    until("the code is shown as it is", || {
+        let info: Vec<u8> = redis::cmd("INFO").arg("errorstats").query(&mut connection).unwrap();
+        info == b"# Errorstats\r\nerrorstat_\xff\xfeBAD:count=1\r\n"
+    });
+}
+
+#[test]
+fn the_documentation_of_a_command_has_its_complexity_and_its_changes() {
+    let docs = Wire::connect(&Process::node(&[])).run("COMMAND DOCS exists");
+    let part = r#""complexity" "O(N) for N arguments." "history" *[*["3.0.3" "One call takes several keys."]] "arguments""#;
+    assert!(docs.contains(part), "{docs}");
+}

@@ -18,19 +18,13 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             for index in (2..args.len()).step_by(2) {
                 pairs.push((args.text(index)?, args.text(index + 1)?));
             }
-            if server.is_executing(key)
-                && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case("appendonly"))
-            {
-                return Err(CommandError::text(
-                    "ERR CONFIG SET appendonly is not allowed inside a transaction",
-                ));
-            }
             set_by_user(server, key, &pairs)?;
             server.reply(key).ok();
             Ok(())
         }
         b"resetstat" if args.len() == 2 => {
             server.stats.reset();
+            std::mem::take(server.counters.turns_mut());
             server.refusals.reset_counts();
             server.tally = Tally::default();
             server.keyspace.reset_lazyfreed();
@@ -145,7 +139,10 @@ pub(crate) fn set_directives<'a>(
             return Err(failed(name, "duplicate parameter"));
         }
         named.push(directive.name);
-        let value = values::parse(directive, text).map_err(|why| failed(name, &why))?;
+        let value = match directive.name {
+            "dir" if is_live(server, directive) => directory(server, text)?,
+            _ => values::parse(directive, text).map_err(|why| failed(name, &why))?,
+        };
         if server.config.settings.get(directive.name) == Some(&value) {
             continue;
         }
@@ -162,13 +159,26 @@ pub(crate) fn set_directives<'a>(
         server.config.settings.set(directive, value);
     }
     server.apply_settings();
-    let wants_aof = named.contains(&"appendonly") && server.config.settings.bool("appendonly");
-    if wants_aof && server.storage.loading().is_none() && server.log.file().synced().is_none() {
-        let off = directive::lookup("appendonly").into_iter();
-        off.for_each(|directive| server.config.settings.set(directive, Value::Bool(false)));
+    if named.contains(&"appendonly") && !server.settle_appendonly() {
         return Err(failed("appendonly", "Unable to turn on AOF. Check server logs."));
     }
     Ok(())
+}
+
+/// The value of `dir` for this path, which may be relative to the present directory.
+fn directory(server: &Server, path: &str) -> Result<Value, CommandError> {
+    if server.storage.loading().is_some() {
+        return Err(CommandError::text("LOADING Redis is loading the dataset in memory"));
+    }
+    let present = server.config.dir();
+    let dir = std::fs::canonicalize(present.join(path)).map_err(|error| failed("dir", &error.to_string()))?;
+    if dir != present && server.log.file().is_in_use() {
+        return Err(failed(
+            "dir",
+            "the append-only file is in use: set appendonly to no first, and to yes afterwards",
+        ));
+    }
+    dir.into_os_string().into_string().map(Value::Text).map_err(|_| failed("dir", "the path is not UTF-8"))
 }
 
 /// Whether this node can change a directive while it runs.
@@ -179,6 +189,8 @@ fn is_live(server: &Server, directive: &Directive) -> bool {
         "appendonly" | "io-threads" => !server.routing.is_managed(),
         // The other nodes of a cluster know this one by its address.
         "bind" | "port" | "tls-port" | "tls-cluster" => !server.tunables.cluster_enabled,
+        // A node of a cluster keeps its promises and its view of the others there.
+        "dir" => !server.tunables.cluster_enabled,
         _ => directive.change == Change::Live,
     }
 }
@@ -189,7 +201,7 @@ fn prepare(server: &mut Server, changes: &[(&'static Directive, Value)]) -> Comm
     changes.iter().for_each(|(directive, value)| wanted.set(directive, value.clone()));
     let first = |is: fn(&str) -> bool| changes.iter().map(|(one, _)| one.name).find(|name| is(name));
     let refused = |name: &str, error: &dyn std::error::Error| failed(name, &error.to_string());
-    let file = first(|name| name == "dbfilename");
+    let file = first(|name| PROTECTED.contains(&name));
     let lock =
         file.map(|name| server.lock_snapshot(&wanted).map_err(|error| refused(name, &error))).transpose()?;
     if let Some(name) = first(|name| name == "io-threads") {

@@ -6,6 +6,9 @@ use std::fmt::Write as _;
 use super::line;
 use crate::server::Server;
 
+/// The version of Valkey whose commands this release has. Client libraries and tools choose features by it.
+const VALKEY_VERSION: &str = "9.1.0";
+
 pub(super) fn server(server: &Server, text: &mut String) {
     let mode = if server.tunables.cluster_enabled { "cluster" } else { "standalone" };
     describe(server, mode, server.connections.port(), text);
@@ -34,6 +37,8 @@ fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     let uptime = server.millis_since(server.started.instant) / 1000;
     line!(text, "redis_version:{}", kv_core::REDIS_VERSION);
     line!(text, "server_name:kv-node");
+    line!(text, "valkey_version:{VALKEY_VERSION}");
+    line!(text, "valkey_release_stage:ga");
     line!(text, "kv_version:{}", kv_core::VERSION);
     // Redis reports the commit of its sources here. This program has none of them.
     line!(text, "redis_git_sha1:00000000");

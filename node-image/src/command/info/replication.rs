@@ -63,7 +63,7 @@ pub(super) fn replication(server: &Server, text: &mut String) {
         let ip = if feed.address.is_empty() { client.peer.ip().to_string() } else { feed.address.clone() };
         line!(
             text,
-            "slave{index}:ip={ip},port={},state={},offset={},lag={}",
+            "slave{index}:ip={ip},port={},state={},offset={},lag={},type=replica",
             feed.port,
             feed.state_name(),
             feed.acked,

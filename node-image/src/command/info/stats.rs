@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::line;
 use crate::acl::Reason;
-use crate::server::{Scope, Server};
+use crate::server::{ClientKey, Scope, Server};
 
 pub(super) fn stats(server: &Server, text: &mut String) {
     let stats = &server.stats;
@@ -119,8 +119,23 @@ pub(super) fn commands(server: &Server, text: &mut String) {
     }
 }
 
-pub(super) fn errors(server: &Server, text: &mut String) {
-    server.tally.errors().iter().for_each(|(code, count)| line!(text, "errorstat_{code}:count={count}"));
+/// Scripts may give their errors codes of any bytes.
+pub(super) fn errors(server: &Server, _: ClientKey, bytes: &mut Vec<u8>) {
+    for (code, count) in server.tally.all_errors() {
+        bytes.extend_from_slice(&[b"errorstat_", code, format!(":count={count}\r\n").as_bytes()].concat());
+    }
+}
+
+/// Where the time of the event loop goes, in microseconds.
+pub(super) fn event_loop(server: &Server, text: &mut String) {
+    let turns = server.counters.turns();
+    line!(text, "eventloop_duration_aof_sum:{}", turns.aof.as_micros());
+    line!(text, "eventloop_duration_cron_sum:{}", turns.cron.as_micros());
+    line!(text, "eventloop_duration_max:{}", turns.longest.as_micros());
+    line!(text, "eventloop_cmd_per_cycle_max:{}", turns.most_commands);
+    // I/O threads read and write by themselves, so no such jobs wait for them.
+    line!(text, "io_threaded_reads_pending:0");
+    line!(text, "io_threaded_writes_pending:0");
 }
 
 pub(super) fn latencies(server: &Server, text: &mut String) {

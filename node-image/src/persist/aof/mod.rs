@@ -262,6 +262,11 @@ impl Aof {
         self.append(format!("{}{replid} {offset}\r\n", replay::HISTORY_MARK).as_bytes());
     }
 
+    /// Records the time of the following commands in Unix seconds, as `valkey-check-aof --truncate-to-timestamp` reads it.
+    pub fn append_time(&mut self, seconds: i64) {
+        self.append(format!("#TS:{seconds}\r\n").as_bytes());
+    }
+
     /// Records the history at the beginning of a new file.
     fn begin_history(&mut self, aux: &Aux) {
         if let (Some(replid), Some(offset)) = (&aux.repl_id, aux.repl_offset) {
@@ -405,7 +410,7 @@ impl Aof {
 
     /// Whether a restart would load the file that is being written. It would not while the first base of new data is
     /// being made.
-    fn is_listed(&self) -> bool {
+    pub(crate) fn is_listed(&self) -> bool {
         self.manifest.incr.last() == Some(&self.log_file)
     }
 }

@@ -7,6 +7,7 @@ pub(super) mod latency;
 mod metrics;
 pub(super) mod stats;
 pub(super) mod tally;
+mod turns;
 mod usage;
 pub(super) mod watching;
 
@@ -16,6 +17,7 @@ use super::{ClientKey, Clock};
 
 /// Rates, delays, slow commands, and the clients that watch commands.
 pub(crate) struct Counters {
+    turns: turns::Turns,
     /// The log of slow commands.
     slow_log: watching::SlowLog,
     large_requests: watching::SlowLog,
@@ -36,6 +38,7 @@ pub(crate) struct Counters {
 impl Counters {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
+            turns: turns::Turns::default(),
             slow_log: watching::SlowLog::default(),
             large_requests: watching::SlowLog::default(),
             large_replies: watching::SlowLog::default(),
@@ -46,6 +49,14 @@ impl Counters {
             demand: demand::Demand::new(clock.instant),
             costs: Vec::new(),
         }
+    }
+
+    pub(crate) fn turns(&self) -> &turns::Turns {
+        &self.turns
+    }
+
+    pub(crate) fn turns_mut(&mut self) -> &mut turns::Turns {
+        &mut self.turns
     }
 
     #[inline]

@@ -90,6 +90,8 @@ pub struct Tally {
     /// The positions of recent commands, by the addresses of their names.
     recent: [usize; RECENT],
     errors: BTreeMap<String, u64>,
+    /// The errors of scripts whose codes are not ASCII.
+    binary_errors: BTreeMap<Vec<u8>, u64>,
     /// How many errors were sent.
     total_errors: u64,
     /// The number of errors when the present command began, or when the last command within it ended.
@@ -226,11 +228,33 @@ impl Tally {
         let none_yet = self.total_errors == total_before;
         match reply {
             None => self.raised = !none_yet,
-            Some([b'-', text @ ..]) if none_yet => self.error(&String::from_utf8_lossy(text)),
+            Some([b'-', text @ ..]) if none_yet => self.script_error(text),
             Some(_) => {}
         }
         // The script has failed only if its own reply is an error.
         self.errors_before = self.total_errors.wrapping_sub(matches!(reply, Some([b'-', ..])).into());
+    }
+
+    /// Counts the error that a script has returned. Its code may consist of any bytes.
+    fn script_error(&mut self, text: &[u8]) {
+        let is_printed = |byte: &u8| !byte.is_ascii_control() && *byte != b':';
+        let code = text.iter().position(|byte| *byte == b' ').and_then(|end| text.get(..end));
+        let code =
+            code.filter(|code| !code.is_ascii() && code.len() <= LONGEST_CODE && code.iter().all(is_printed));
+        match code {
+            None => self.error(&String::from_utf8_lossy(text)),
+            Some(code) if self.binary_errors.contains_key(code) || self.binary_errors.len() < MOST_ERRORS => {
+                self.total_errors += 1;
+                *self.binary_errors.entry(code.to_vec()).or_default() += 1;
+            }
+            Some(_) => self.count_error(OTHER_ERRORS),
+        }
+    }
+
+    /// The codes of all errors that were sent, also those that are no text, and how often.
+    pub(crate) fn all_errors(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        let texts = self.errors.iter().map(|(code, count)| (code.as_bytes(), *count));
+        texts.chain(self.binary_errors.iter().map(|(code, count)| (code.as_slice(), *count)))
     }
 
     /// How many errors were sent.

@@ -272,6 +272,7 @@ impl Server {
             }
         });
         self.set_executing(key, false);
+        self.switch_aof_if_due();
         if let Some(client) = self.clients.get_mut(key) {
             client.last_command = "exec";
         }

@@ -11,11 +11,21 @@ use super::service;
 use crate::command::admin::NO_SHUTDOWN;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
+use crate::server::write_log::Unfinished;
 use crate::server::{Blocked, Client, ClientKey, Ending, Server};
 use crate::{notice, warning};
 
 /// How long clients that are connected through this node may take to finish their requests.
 const CLOSING: Duration = Duration::from_millis(500);
+
+/// Why the data would not be there after a restart.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EndError {
+    #[error(transparent)]
+    Snapshot(#[from] SaveError),
+    #[error(transparent)]
+    Log(#[from] Unfinished),
+}
 
 impl Server {
     /// Handles a signal to end the process. A master waits until another node has taken over, if one can. A node of a
@@ -74,7 +84,7 @@ impl Server {
 
     /// Called when the data could not be saved at a signal. The process continues, so that no data is lost. `SHUTDOWN
     /// NOSAVE` ends it anyway.
-    fn stay(&mut self, error: &SaveError) {
+    fn stay(&mut self, error: &EndError) {
         warning!("{error}");
         warning!("Error trying to save the DB, can't exit.");
         self.abort_ending();
@@ -136,7 +146,7 @@ impl Server {
     ///
     /// # Errors
     /// If the data cannot be saved. The process still continues to end.
-    pub(crate) fn drain(&mut self, save: Option<bool>) -> Result<(), SaveError> {
+    pub(crate) fn drain(&mut self, save: Option<bool>) -> Result<(), EndError> {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         let seconds = self.config.settings.number("shutdown-timeout").min(24 * 3600);
         self.ending = Ending::Draining(self.clock.instant + Duration::from_secs(seconds));
@@ -211,18 +221,19 @@ impl Server {
     }
 
     /// Saves a snapshot before the process ends, if that was requested or if there are save points. Data that was
-    /// loaded only in part is not saved.
-    pub(crate) fn save_at_the_end(&mut self, asked: Option<bool>) -> Result<(), SaveError> {
+    /// loaded only in part is not saved. An append-only file that was just turned on is completed, because a restart
+    /// would load what its directory held before.
+    pub(crate) fn save_at_the_end(&mut self, asked: Option<bool>) -> Result<(), EndError> {
         // A snapshot that is still running must not replace a newer one.
         if let Some(job) = self.take_bgsave() {
             job.end(&mut self.keyspace);
         }
         let wanted = asked.unwrap_or(!self.tunables.save_points.is_empty());
+        let completed = self.complete_first_aof().inspect_err(|error| warning!("{error}"));
         if wanted && self.storage.loading().is_none() && !self.replication.is_away() {
-            self.save_now()
-        } else {
-            Ok(())
+            self.save_now()?;
         }
+        Ok(completed?)
     }
 
     /// Runs after the last tick. Saves the data if necessary, and closes files and connections.

@@ -7,27 +7,34 @@ pub(super) mod service;
 pub(super) mod start;
 
 use std::fs::File;
+use std::path::{Path, PathBuf};
 
 use kv_core::directive::Settings;
 
 use crate::persist::StateError;
+use crate::persist::state::hold_shared;
 use crate::server::{ClientKey, Ending, Server};
 
 /// What has changed about the process since its start.
 pub(crate) struct Process {
     score: oom::Score,
-    /// `dbfilename` at the start. The state file holds the lock on this name.
-    first_snapshot: String,
-    /// The lock on another name that `dbfilename` has now.
-    _snapshot_lock: Option<File>,
+    /// The snapshot file at the start. The state file holds the locks for it.
+    first_snapshot: PathBuf,
+    /// The locks for another file that `dir` and `dbfilename` name now.
+    _snapshot_locks: Vec<File>,
     /// `DEBUG PAUSE-CRON`: no periodic work is done.
     is_cron_paused: bool,
 }
 
 impl Process {
     fn new(settings: &Settings) -> Self {
-        let first_snapshot = settings.text("dbfilename").to_owned();
-        Self { score: oom::Score::default(), first_snapshot, _snapshot_lock: None, is_cron_paused: false }
+        let first_snapshot = Path::new(settings.text("dir")).join(settings.text("dbfilename"));
+        Self {
+            score: oom::Score::default(),
+            first_snapshot,
+            _snapshot_locks: Vec::new(),
+            is_cron_paused: false,
+        }
     }
 }
 
@@ -41,19 +48,19 @@ impl Server {
         }
     }
 
-    /// Locks the snapshot file that these directives name. `None` if the node has had that lock since its start.
+    /// Locks the snapshot file that these directives name. There are no new locks if the node has had them since its start.
     ///
     /// # Errors
     /// If another node in the directory uses the file.
-    pub(crate) fn lock_snapshot(&self, settings: &Settings) -> Result<Option<File>, StateError> {
-        let name = settings.text("dbfilename");
-        let is_held = self.tunables.cluster_enabled || name == self.process.first_snapshot;
-        (!is_held).then(|| crate::persist::state::hold(&self.config.dir(), name)).transpose()
+    pub(crate) fn lock_snapshot(&self, settings: &Settings) -> Result<Vec<File>, StateError> {
+        let (dir, name) = (Path::new(settings.text("dir")), settings.text("dbfilename"));
+        let is_held = self.tunables.cluster_enabled || dir.join(name) == self.process.first_snapshot;
+        if is_held { Ok(Vec::new()) } else { hold_shared(dir, name) }
     }
 
     /// Keeps the result of [`Server::lock_snapshot`] in the place of the one before.
-    pub(crate) fn keep_snapshot_lock(&mut self, lock: Option<File>) {
-        self.process._snapshot_lock = lock;
+    pub(crate) fn keep_snapshot_lock(&mut self, locks: Vec<File>) {
+        self.process._snapshot_locks = locks;
     }
 
     /// Stops the periodic work, or lets it go on.

@@ -5,10 +5,11 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kv_core::directive::Value;
 use mio::Events;
 
 use crate::command::Args;
-use crate::keyspace::{At, Keyspace};
+use crate::keyspace::{At, ExpiryMode, Keyspace};
 use crate::persist::aof::{self, Aof, AofError, LoadOptions, Step};
 use crate::persist::rdb::{self, RdbError};
 use crate::persist::warn_of_modules;
@@ -85,18 +86,58 @@ impl Server {
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
         let began = Clock::now();
         self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
-        let outcome = self.load_files();
+        let outcome =
+            self.load_files().map(|()| if self.starts_as_master() { self.remove_expired() } else { 0 });
         self.storage.loading = None;
         if self.ending != Ending::No {
             return Err(LoadError::Stopped);
         }
-        outcome?;
+        let expired = outcome?;
         self.clock = Clock::now();
         self.apply_persistence_settings();
-        self.storage.persistence.loaded(self.clock, self.keyspace.total() as u64);
+        self.storage.persistence.loaded(self.clock);
+        self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         self.stats.dirty_at_save = self.stats.dirty;
         verbose!("Loading took {} ms", self.millis_since(began.instant));
         Ok(())
+    }
+
+    /// Whether the directives alone say that this node takes writes after its start. A node of a cluster learns that later.
+    fn starts_as_master(&self) -> bool {
+        let follows = matches!(self.config.settings.get("replicaof"), Some(Value::HostPort(Some(_))));
+        !self.tunables.cluster_enabled && !self.routing.is_managed() && !follows
+    }
+
+    /// Removes the keys and fields of loaded data that have expired, and replicates that. Only a master may. Returns
+    /// how many keys are gone. They do not count as `expired_keys`, since they have not expired here.
+    fn remove_expired(&mut self) -> u64 {
+        /// How many keys are checked between two turns for the clients.
+        const STEP: usize = 10_000;
+        if self.tunables.data.imports {
+            return 0;
+        }
+        let (now, keys) = (Clock::now().unix_ms, self.keyspace.total());
+        let counted = (self.stats.expired, self.stats.expired_fields);
+        // A removal can move other keys behind the search. So only a whole round that finds nothing is the last.
+        let mut at_last_round = None;
+        loop {
+            self.keyspace.set_expiry_mode(ExpiryMode::Delete);
+            let is_round = self.keyspace.expire_cycle(now, STEP).round;
+            self.keyspace.expire_fields(now, STEP);
+            self.replicate_expired(None);
+            if self.storage.loading.is_some() {
+                // No replica is attached yet, so the removals need not pile up in memory.
+                self.flush_aof();
+                self.log.trim(u64::MAX);
+            }
+            let removed = (self.stats.expired, self.stats.expired_fields);
+            let is_over = is_round && at_last_round.replace(removed) == Some(removed);
+            if is_over || self.serve_while_loading(0).is_err() {
+                break;
+            }
+        }
+        (self.stats.expired, self.stats.expired_fields) = counted;
+        keys.saturating_sub(self.keyspace.total()) as u64
     }
 
     /// The size of the files that will be loaded.
@@ -203,6 +244,8 @@ impl Server {
         let (keyspace, libraries) = self.read_snapshot()?;
         self.keyspace.replace_all(keyspace);
         self.take_libraries(&libraries);
+        let expired = if self.may_originate() { self.remove_expired() } else { 0 };
+        self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         Ok(())
     }
 

@@ -32,7 +32,9 @@ pub struct Persistence {
     saves: Runs,
     /// BGSAVE SCHEDULE: a snapshot should begin as soon as possible.
     scheduled: bool,
+    /// How many keys the last load has brought, and how many more had expired.
     keys_loaded: u64,
+    keys_expired: u64,
 }
 
 /// The durations and the number of the runs of a background job.
@@ -99,6 +101,7 @@ impl Persistence {
             saves: Runs::default(),
             scheduled: false,
             keys_loaded: 0,
+            keys_expired: 0,
         }
     }
 
@@ -113,9 +116,13 @@ impl Persistence {
     }
 
     /// Called when the files were loaded.
-    pub(in crate::server) fn loaded(&mut self, now: Clock, keys: u64) {
-        self.keys_loaded = keys;
+    pub(in crate::server) fn loaded(&mut self, now: Clock) {
         (self.last_save, self.last_save_at) = (now.unix_ms / 1000, now.instant);
+    }
+
+    /// Records how many keys a load has brought, and how many more had expired.
+    pub(super) fn count_loaded(&mut self, keys: u64, expired: u64) {
+        (self.keys_loaded, self.keys_expired) = (keys, expired);
     }
 
     /// Writes its lines of INFO.
@@ -129,7 +136,7 @@ impl Persistence {
         line("rdb_saves", &saves.completed);
         // Snapshots are made without a fork, so no memory is copied on write.
         line("rdb_last_cow_size", &0);
-        line("rdb_last_load_keys_expired", &0);
+        line("rdb_last_load_keys_expired", &self.keys_expired);
         line("rdb_last_load_keys_loaded", &self.keys_loaded);
     }
 }
@@ -315,6 +322,9 @@ impl Server {
 
     /// Continues to write snapshots and the append-only file.
     pub(in crate::server) fn step_persistence(&mut self) {
+        if self.keyspace.take_flushed() && !self.tunables.save_points.is_empty() {
+            self.save_after_flush();
+        }
         if let Some(outcome) =
             self.storage.persistence.save.as_mut().and_then(|job| job.poll(&mut self.keyspace, STEP_BYTES))
         {
@@ -327,14 +337,22 @@ impl Server {
         self.step_rewrite();
     }
 
+    /// Saves after `FLUSHALL`. Otherwise a crash would bring the deleted data back, up to an hour later. A snapshot without
+    /// keys takes only a moment, and is on the disk before the reply leaves. A managed node does not wait for the disk,
+    /// because its lease runs meanwhile.
+    #[cold]
+    fn save_after_flush(&mut self) {
+        let is_idle = !self.is_saving() && !self.replication.is_away();
+        let is_brief = is_idle && self.keyspace.is_empty() && !self.routing.is_managed();
+        if !is_brief || self.save_now().is_err() {
+            self.storage.persistence.scheduled = true;
+        }
+    }
+
     /// Periodic work: begins snapshots and rewrites that are due.
     pub(in crate::server) fn tend_persistence(&mut self) {
         if self.replication.is_away() {
             return;
-        }
-        // Without a new snapshot, a crash would bring the deleted data back, up to an hour later.
-        if self.keyspace.take_flushed() && !self.tunables.save_points.is_empty() {
-            self.storage.persistence.scheduled = true;
         }
         let changes = self.stats.dirty - self.stats.dirty_at_save;
         let seconds = self.millis_since(self.storage.persistence.last_save_at) / 1000;

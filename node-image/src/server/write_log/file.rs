@@ -2,8 +2,10 @@
 
 use std::fmt::{Display, Write as _};
 use std::fs::File;
+use std::path::PathBuf;
 use std::time::Instant;
 
+use kv_core::directive::{self, Value};
 use kv_core::id::Epoch;
 
 use super::Group;
@@ -14,7 +16,7 @@ use crate::persist::rdb::Aux;
 use crate::persist::save::SaveOptions;
 use crate::persist::state::{StateError, hold};
 use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
-use crate::server::{Kind, Server};
+use crate::server::{Clock, Kind, Server};
 use crate::{notice, warning};
 
 /// The append-only file, if it is on, and what is known of its rewrites.
@@ -36,6 +38,25 @@ pub struct LogFile {
     failing: bool,
     /// The offset up to which the file is on the disk.
     synced: u64,
+    /// `appendonly` was changed within a transaction. That takes effect after it.
+    switch_due: bool,
+    /// The file was turned on while the node ran, and its first base is not complete.
+    is_first: bool,
+    /// With `aof-timestamp-enabled`, the second that the present file has named last, or 0.
+    stamped: Option<i64>,
+}
+
+/// The append-only file was turned on, but a restart would not find the present data in it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the first append-only file in {} could not be written, so a restart would lose data; make room there, turn appendonly off, or use SHUTDOWN FORCE",
+    .0.display()
+)]
+pub(crate) struct Unfinished(PathBuf);
+
+fn location(config: &Config) -> AofLocation {
+    let settings = &config.settings;
+    AofLocation::new(&config.dir(), settings.text("appenddirname"), settings.text("appendfilename"))
 }
 
 fn policy(config: &Config) -> FsyncPolicy {
@@ -48,20 +69,49 @@ fn policy(config: &Config) -> FsyncPolicy {
 
 impl LogFile {
     pub(super) fn new(config: &Config) -> Self {
-        let settings = &config.settings;
-        let (folder, name) = (settings.text("appenddirname"), settings.text("appendfilename"));
         Self {
             aof: None,
             single: None,
             lock: None,
-            location: AofLocation::new(&config.dir(), folder, name),
+            location: location(config),
             policy: policy(config),
             rewrites: Runs::default(),
             rewrite_scheduled: false,
             rewrite_due: false,
             failing: false,
             synced: 0,
+            switch_due: false,
+            is_first: false,
+            stamped: config.settings.bool("aof-timestamp-enabled").then_some(0),
         }
+    }
+
+    /// Records the time of the following commands, once in a second (`aof-timestamp-enabled`). Tools cut the file at such
+    /// a line, so this must not be called within a transaction.
+    #[inline]
+    pub(super) fn stamp(&mut self) {
+        if let (Some(stamped), Some(aof)) = (&mut self.stamped, &mut self.aof) {
+            let now = Clock::now().unix_seconds();
+            if std::mem::replace(stamped, now) != now {
+                aof.append_time(now);
+            }
+        }
+    }
+
+    /// Counts the start of a rewrite. The commands that follow go to a new file, which has named no time yet.
+    fn begin_rewrite(&mut self, now: Instant) {
+        self.rewrites.begin(now);
+        self.stamped = self.stamped.map(|_| 0);
+    }
+
+    /// Whether files are being written in the present directory.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.rewritten().is_some()
+    }
+
+    /// Has a rewrite begin at the next periodic work.
+    pub(crate) fn schedule_rewrite(&mut self) {
+        self.rewrite_scheduled = true;
     }
 
     /// Adds bytes of the replication stream.
@@ -216,7 +266,9 @@ impl Server {
         let had_error = std::mem::take(&mut file.failing);
         let Some(aof) = &mut file.aof else { return };
         aof.set_offset(offset);
+        let began = (aof.buffered() > 0).then(Instant::now);
         let outcome = aof.flush(self.clock.instant).map_err(ToString::to_string);
+        self.counters.turns_mut().aof += began.map(|began| began.elapsed()).unwrap_or_default();
         let synced = aof.synced().unwrap_or(0);
         if synced > file.synced {
             file.synced = synced;
@@ -240,8 +292,8 @@ impl Server {
         let file = &mut self.log.file;
         (file.synced, file.rewrite_due) = (0, false);
         if let Some(aof) = &mut file.aof {
-            file.rewrites.begin(self.clock.instant);
             aof.reset(&mut self.keyspace, &aux);
+            file.begin_rewrite(self.clock.instant);
         }
     }
 
@@ -268,7 +320,7 @@ impl Server {
         }
         let (aux, base_options) = (self.snapshot_aux(), self.base_options());
         let file = &mut self.log.file;
-        file.rewrites.begin(self.clock.instant);
+        file.begin_rewrite(self.clock.instant);
         let begun = match &mut file.aof {
             Some(aof) => aof.start_rewrite(&mut self.keyspace, &aux),
             None => file.begin_single(&self.config, &mut self.keyspace, &aux, base_options),
@@ -300,6 +352,7 @@ impl Server {
         }
         if let Some(outcome) = outcome {
             file.single = None;
+            file.is_first &= outcome.is_err();
             file.rewrites.end(now, outcome.is_ok());
             match outcome {
                 Ok(()) => notice!("Background AOF rewrite finished successfully"),
@@ -314,24 +367,70 @@ impl Server {
         }
     }
 
-    /// Applies changes of `appendonly` and `appendfsync`.
+    /// Applies changes of the directives on the append-only file.
     pub(in crate::server) fn apply_aof_settings(&mut self) {
-        let policy = policy(&self.config);
-        self.log.file.policy = policy;
+        let (policy, base_options) = (policy(&self.config), self.base_options());
         let on = self.config.settings.bool("appendonly");
-        let base_options = self.base_options();
-        match &mut self.log.file.aof {
+        let file = &mut self.log.file;
+        file.policy = policy;
+        file.stamped = self.config.settings.bool("aof-timestamp-enabled").then(|| file.stamped.unwrap_or(0));
+        let wanted = location(&self.config);
+        if !file.is_in_use() && wanted.dir() != file.location.dir() {
+            (file.location, file.lock) = (wanted, None);
+        }
+        // A file that begins or ends in the middle of a transaction could not be loaded.
+        file.switch_due = on != file.is_open() && self.log.group != Group::No;
+        let waits = file.switch_due;
+        match &mut file.aof {
             // The file is opened when the data is loaded.
             None if self.storage.loading().is_some() || self.replication.is_away() => {}
-            Some(aof) if on => {
+            Some(aof) if on || waits => {
                 aof.set_policy(policy);
                 aof.set_base_options(base_options);
             }
-            Some(_) => self.close_aof(),
-            // A file that begins in the middle of a transaction could not be loaded.
-            None if on && self.log.group == Group::No => self.enable_aof(),
+            Some(_) => {
+                // Nobody is to load these files, so clients need not wait for a new base.
+                file.give_up_rewrite(&mut self.keyspace);
+                self.close_aof();
+            }
+            None if on && !waits => self.enable_aof(),
             None => {}
         }
+    }
+
+    /// Called after a transaction. Turns the append-only file on or off, if one of its commands has asked for that.
+    #[inline]
+    pub(in crate::server) fn switch_aof_if_due(&mut self) {
+        if self.log.file.switch_due {
+            self.apply_aof_settings();
+            self.settle_appendonly();
+        }
+    }
+
+    /// Sets `appendonly` back to `no` if the file could not be turned on. Returns whether the directive has stayed as it was.
+    pub(crate) fn settle_appendonly(&mut self) -> bool {
+        let is_later = self.log.file.switch_due || self.storage.loading().is_some();
+        let has_failed = self.config.settings.bool("appendonly") && !self.log.file.is_open() && !is_later;
+        if has_failed && let Some(directive) = directive::lookup("appendonly") {
+            self.config.settings.set(directive, Value::Bool(false));
+        }
+        !has_failed
+    }
+
+    /// For the end of the process: completes the first append-only file, if it is being written.
+    ///
+    /// # Errors
+    /// If the file is still incomplete.
+    pub(in crate::server) fn complete_first_aof(&mut self) -> Result<(), Unfinished> {
+        let file = &mut self.log.file;
+        let Some(aof) = file.aof.as_mut().filter(|_| file.is_first) else { return Ok(()) };
+        let was_rewriting = aof.is_rewriting();
+        aof.finish_rewrite(&mut self.keyspace);
+        file.is_first = !aof.is_listed();
+        if was_rewriting {
+            file.rewrites.end(Instant::now(), !file.is_first);
+        }
+        if file.is_first { Err(Unfinished(file.location.dir().to_path_buf())) } else { Ok(()) }
     }
 
     fn enable_aof(&mut self) {
@@ -348,7 +447,8 @@ impl Server {
         let (aux, base_options) = (self.snapshot_aux(), self.base_options());
         match Aof::enable(location, policy, &mut self.keyspace, &aux, base_options) {
             Ok(aof) => {
-                self.log.file.rewrites.begin(self.clock.instant);
+                self.log.file.begin_rewrite(self.clock.instant);
+                self.log.file.is_first = true;
                 self.log.file.open(aof);
             }
             Err(error) => warning!("{error}"),

@@ -6,6 +6,7 @@ mod file;
 use kv_core::id::Epoch;
 
 pub use file::LogFile;
+pub(super) use file::Unfinished;
 
 use crate::config::Config;
 use crate::replication::{Absent, History};
@@ -41,7 +42,7 @@ enum Group {
 /// What adds to the log.
 impl Log {
     /// Adds bytes to the backlog and to the append-only file, which also says of what history they are. Nothing else adds to
-    /// either of them, but for [`Log::note_write_epoch`].
+    /// either of them, but for the annotations of the file.
     fn write(&mut self, bytes: &[u8]) {
         if self.history.take_new_id() {
             self.file.append_history(&self.history.replid, self.history.offset());
@@ -54,8 +55,10 @@ impl Log {
     /// first one is kept back until there is a second.
     pub(super) fn append(&mut self, command: &[u8]) {
         match self.group {
-            Group::No | Group::Begun => {}
+            Group::No => self.file.stamp(),
+            Group::Begun => {}
             Group::Expected => {
+                self.file.stamp();
                 self.group = Group::Single;
                 self.single.extend_from_slice(MULTI);
                 return self.single.extend_from_slice(command);
@@ -67,6 +70,7 @@ impl Log {
 
     /// Adds bytes of the parent's stream as they came.
     pub(super) fn pass_on(&mut self, bytes: &[u8]) {
+        self.file.stamp();
         self.write(bytes);
     }
 
