@@ -48,7 +48,7 @@ pub struct Letter {
 pub struct Status {
     /// The offset of its stream.
     pub offset: u64,
-    /// Whether it is loading data, and so serves none.
+    /// Whether it is loading data. A replica may still serve its old ones.
     pub loading: bool,
     /// The nodes that it has not heard for too long.
     pub misses: Vec<NodeId>,

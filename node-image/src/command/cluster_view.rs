@@ -1,6 +1,8 @@
 //! The cluster as clients see it: `CLUSTER INFO`, `NODES`, `SLOTS` and `SHARDS`.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use kv_core::control::digest;
@@ -260,26 +262,46 @@ pub(super) fn shard_id(server: &Server, config: &ShardConfig) -> String {
     id
 }
 
+/// The shards with their ids. Without an operator, a replaced master has a config of its own until it is back. It stays
+/// in its shard, behind its successor.
+fn by_shard_id(server: &Server) -> Vec<(String, Vec<&ShardConfig>)> {
+    let (mut shards, mut places) = (Vec::<(String, Vec<&ShardConfig>)>::new(), BTreeMap::new());
+    for config in server.routing.shards() {
+        let id = shard_id(server, config);
+        let place = *places.entry(id.clone()).or_insert(shards.len());
+        match shards.get_mut(place) {
+            Some((_, configs)) => {
+                configs.push(config);
+                configs.sort_by_key(|config| Reverse(config.epoch));
+            }
+            None => shards.push((id, vec![config])),
+        }
+    }
+    shards
+}
+
 pub(super) fn shards(server: &mut Server, key: ClientKey) {
     let mut out = Vec::new();
     let mut reply =
         Reply::new(&mut out, server.clients.get(key).map(|client| client.protocol).unwrap_or_default());
     let nodes = nodes(server, key);
-    let configs: Vec<&ShardConfig> = server.routing.shards().collect();
-    reply.array(configs.len());
-    for config in configs {
+    let shards = by_shard_id(server);
+    reply.array(shards.len());
+    for (id, configs) in shards {
         reply.map(3);
         reply.bulk(b"id");
-        reply.bulk(shard_id(server, config).as_bytes());
+        reply.bulk(id.as_bytes());
         reply.bulk(b"slots");
-        let ranges = server.routing.shown(config.shard).ranges();
+        let ranges: Vec<_> =
+            configs.iter().flat_map(|config| server.routing.shown(config.shard).ranges()).collect();
         reply.array(ranges.len() * 2);
         for range in ranges {
             reply.integer(i64::from(range.first));
             reply.integer(i64::from(range.last));
         }
         reply.bulk(b"nodes");
-        let members: Vec<&Node<'_>> = nodes.iter().filter(|node| node.config.shard == config.shard).collect();
+        let of = |shard: u16| nodes.iter().filter(move |node| node.config.shard == shard);
+        let members: Vec<&Node<'_>> = configs.iter().flat_map(|config| of(config.shard)).collect();
         reply.array(members.len());
         for node in members {
             describe(&mut reply, node, server);

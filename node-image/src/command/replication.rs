@@ -35,7 +35,7 @@ pub const COMMANDS: &[ServerCommand] = &[
         Group::Server,
         "failover",
         -1,
-        ADMIN,
+        ADMIN.difference(Flags::NO_MULTI),
         "6.2.0",
         "Starts a coordinated failover from a server to one of its replicas.",
         failover,

@@ -29,3 +29,4 @@ mod staleness;
 mod support;
 mod under_sentinel;
 mod unmanaged;
+mod unmanaged_failures;

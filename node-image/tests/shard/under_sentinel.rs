@@ -92,3 +92,25 @@ fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
     other.restart();
     assert_eq!(other.info("master_port"), port);
 }
+
+/// These are the transactions of `SENTINEL FAILOVER ... COORDINATED`, which Debian's Sentinel lacks.
+#[test]
+fn a_transaction_swaps_master_and_replica_unless_it_writes() {
+    let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
+    let replica =
+        Process::node(&["--replicaof", "127.0.0.1", &master.port_text(), "--replica-announced", "no"]);
+    until("it has a copy", || master.info("slave0").contains("state=online"));
+    assert_eq!(replica.info("replica_announced"), "0");
+    let mut wire = Wire::connect(&master);
+    let mut transaction = |lines: [&str; 2]| {
+        assert_eq!(["MULTI", lines[0], lines[1]].map(|line| wire.run(line)), ["+OK", "+QUEUED", "+QUEUED"]);
+        wire.run("EXEC")
+    };
+    let failover = format!("FAILOVER TO 127.0.0.1 {} TIMEOUT 30000", replica.port);
+    assert!(
+        transaction([&failover, "SET k v"]).contains("FAILOVER is not allowed in a transaction that writes")
+    );
+    assert_eq!(transaction(["CLIENT PAUSE 30000 WRITE", &failover]), "*[+OK +OK]");
+    until("they have swapped", || master.info("master_link_status") == "up");
+    assert_eq!(replica.info("role"), "master");
+}

@@ -488,4 +488,12 @@ fn the_costs_of_a_slot_are_counted_on_request() {
         assert_eq!(wire.run(&format!("CLUSTER {change} {slot}")), "+OK");
     }
     assert!(wire.run(busiest).contains(r#""network-bytes-in" :0"#), "a slot that comes back begins anew");
+
+    let mut waiter = Wire::connect(&node);
+    waiter.send(&["BLPOP", "{foo}l", "0"]);
+    until("it waits", || node.info("blocked_clients") == "1");
+    assert!(wire.run(busiest).contains(r#""network-bytes-in" :0"#), "a command counts when it ends");
+    assert_eq!(["MULTI", "LPUSH {foo}l v", "EXEC"].map(|line| wire.run(line)), ["+OK", "+QUEUED", "*[:1]"]);
+    let stats = wire.run(busiest);
+    assert!(stats.contains(r#""network-bytes-in" :97 "network-bytes-out" :31"#), "{stats}");
 }

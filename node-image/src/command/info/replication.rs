@@ -51,7 +51,7 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             let priority = server.config.settings.number("replica-priority");
             line!(text, "slave_priority:{}", if server.routing.is_managed() { 0 } else { priority });
             line!(text, "slave_read_only:{}", u8::from(server.tunables.replica_read_only));
-            line!(text, "replica_announced:1");
+            line!(text, "replica_announced:{}", u8::from(server.config.settings.bool("replica-announced")));
         }
     }
     let replicas: Vec<_> = server.clients.feeds().collect();

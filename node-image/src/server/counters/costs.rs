@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 
 use crate::command::{Args, CommandSpec};
-use crate::server::{ClientKey, Server};
+use crate::server::{Blocked, ClientKey, Server};
 
 /// The sums for one slot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,8 +25,22 @@ fn encoded_len(args: Args<'_>) -> u64 {
     (head(args.len()) + words) as u64
 }
 
+/// The state before a command, from which its costs follow.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) struct Meter {
+    slot: Slot,
+    bytes_in: u64,
+    /// The length of the client's output.
+    output: usize,
+    /// The offset of the stream.
+    offset: u64,
+    /// The database that the stream has selected.
+    stream_db: Option<usize>,
+    began: Instant,
+}
+
 impl Server {
-    /// Runs a command for a slot, and adds what it costs.
+    /// Runs a command for a slot, and adds what it costs. A command that waits for a key counts when its wait ends.
     #[cold]
     pub(in crate::server) fn run_measured(
         &mut self,
@@ -35,15 +49,64 @@ impl Server {
         spec: &'static CommandSpec,
         args: Args<'_>,
     ) {
-        let output = |server: &Self| server.clients.get(key).map_or(0, |client| client.output.len());
-        let (written, offset, began) = (output(self), self.log.offset(), Instant::now());
+        let mut meter = self.meter(slot, key, args);
+        let open = self.clients.get(key).and_then(|client| client.session.as_ref()?.transaction.as_ref());
+        if let Some(open) = open.filter(|_| spec.name == "exec") {
+            let queued: u64 = open.requests().map(|words| encoded_len(Args::new(&words))).sum();
+            meter.bytes_in += encoded_len(Args::new(&[b"MULTI"])) + queued;
+        }
         self.run_command(key, spec, args);
-        let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let replicated = self.log.offset().saturating_sub(offset) * self.clients.feeds().count() as u64;
-        let bytes_out = output(self).saturating_sub(written) as u64 + replicated;
-        if let Some(costs) = self.counters.costs.get_mut(usize::from(slot)) {
+        if self.clients.get(key).is_none_or(|client| client.blocked != Some(Blocked::Keys)) {
+            self.charge(key, meter);
+        }
+    }
+
+    /// Whether costs are counted.
+    #[inline]
+    pub(in crate::server) fn counts_costs(&self) -> bool {
+        !self.counters.costs.is_empty()
+    }
+
+    /// Begins to measure a command that has waited, or that comes from the master. `None` if it has no key.
+    #[cold]
+    pub(in crate::server) fn meter_for(
+        &self,
+        key: ClientKey,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) -> Option<Meter> {
+        let first = *spec.keys.positions(args).first()?;
+        Some(self.meter(key_slot(args.at(first)), key, args))
+    }
+
+    fn meter(&self, slot: Slot, key: ClientKey, args: Args<'_>) -> Meter {
+        Meter {
+            slot,
+            bytes_in: encoded_len(args),
+            output: self.output_len(key),
+            offset: self.log.offset(),
+            stream_db: self.log.history().stream_db,
+            began: Instant::now(),
+        }
+    }
+
+    fn output_len(&self, key: ClientKey) -> usize {
+        self.clients.get(key).map_or(0, |client| client.output.len())
+    }
+
+    /// Adds what a command has cost since the meter was made.
+    #[cold]
+    pub(in crate::server) fn charge(&mut self, key: ClientKey, meter: Meter) {
+        let nanos = u64::try_from(meter.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        // A `SELECT` that the stream has needed first belongs to no slot.
+        let has_selected = self.log.history().stream_db != meter.stream_db;
+        let select = if has_selected { encoded_len(Args::new(&[b"SELECT", b"0"])) } else { 0 };
+        let replicated =
+            self.log.offset().saturating_sub(meter.offset + select) * self.clients.feeds().count() as u64;
+        let bytes_out = self.output_len(key).saturating_sub(meter.output) as u64 + replicated;
+        if let Some(costs) = self.counters.costs.get_mut(usize::from(meter.slot)) {
             costs.nanos = costs.nanos.saturating_add(nanos);
-            costs.bytes_in = costs.bytes_in.saturating_add(encoded_len(args));
+            costs.bytes_in = costs.bytes_in.saturating_add(meter.bytes_in);
             costs.bytes_out = costs.bytes_out.saturating_add(bytes_out);
         }
     }

@@ -181,7 +181,11 @@ impl Server {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let Some(beside) = beside_data(args) else {
             let db = client.db;
-            return self.execute_silently(db, args);
+            return if self.counts_costs() {
+                self.apply_measured(key, db, args)
+            } else {
+                self.execute_silently(db, args)
+            };
         };
         match beside {
             Beside::Nothing => {}
@@ -196,6 +200,15 @@ impl Server {
                 self.note_left_out(&name_of(args), "what a parent knows of scripts is its own")
             }
         }
+        Ok(())
+    }
+
+    /// Runs a data command of the parent, and adds its costs to its slot.
+    #[cold]
+    fn apply_measured(&mut self, key: ClientKey, db: usize, args: Args<'_>) -> Result<(), String> {
+        let meter = self.meter_for(key, data_command(args)?.0, args);
+        self.execute_silently(db, args)?;
+        meter.into_iter().for_each(|meter| self.charge(key, meter));
         Ok(())
     }
 

@@ -115,6 +115,11 @@ impl Transaction {
         self.selected
     }
 
+    /// The words of each queued command.
+    pub(in crate::server) fn requests(&self) -> impl Iterator<Item = Vec<&[u8]>> {
+        self.queued.iter().map(Queued::args)
+    }
+
     /// Number of queued commands.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -192,11 +197,18 @@ impl Server {
 
     /// Whether all queued commands may run now. The role of the node may have changed since they were queued.
     fn check_exec(&self, client: &Client, open: &Transaction) -> Verdict {
-        let turns = open.queued.iter().any(|queued| ["replicaof", "slaveof"].contains(&queued.spec.name));
-        if turns && open.any.intersects(Flags::WRITE | Flags::MAY_REPLICATE) {
+        let turn = |queued: &Queued| match queued.spec.name {
+            "replicaof" | "slaveof" => Some("REPLICAOF"),
+            "failover" => Some("FAILOVER"),
+            _ => None,
+        };
+        if open.any.intersects(Flags::WRITE | Flags::MAY_REPLICATE)
+            && let Some(name) = open.queued.iter().find_map(turn)
+        {
             // The writes would belong to two histories.
-            let text = "ERR REPLICAOF is not allowed in a transaction that writes";
-            return Verdict::Refuse(CommandError::text(text));
+            return Verdict::Refuse(CommandError::text(format!(
+                "ERR {name} is not allowed in a transaction that writes"
+            )));
         }
         let commands: Vec<(&CommandSpec, Vec<&[u8]>)> =
             open.queued.iter().map(|queued| (queued.spec, queued.args())).collect();

@@ -61,7 +61,9 @@ impl Server {
     pub(crate) fn status(&self) -> Status {
         Status {
             offset: self.log.offset(),
-            loading: self.storage.loading().is_some() || self.replication.is_away(),
+            loading: self.storage.loading().is_some()
+                || self.replication.is_away()
+                || self.replication.loads_beside(),
             misses: self.liveness().silent().iter().copied().collect(),
         }
     }

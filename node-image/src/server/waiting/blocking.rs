@@ -199,6 +199,7 @@ impl Server {
             self.leave_queues(key, &waiting);
             return self.unblock(key);
         }
+        let meter = self.counts_costs().then(|| self.meter_for(key, waiting.spec, args)).flatten();
         // The command was counted when it arrived.
         let began = self.tunables.slow.covers(waiting.spec).then(Instant::now);
         let result = match self.check_waiting(key, &waiting, args) {
@@ -226,6 +227,7 @@ impl Server {
         }
         self.leave_queues(key, &waiting);
         self.unblock(key);
+        meter.into_iter().for_each(|meter| self.charge(key, meter));
         if self.tracking.is_used() {
             self.track_command(key, waiting.spec, args);
         }
@@ -298,6 +300,9 @@ impl Server {
 
     /// Ends a client's wait with an empty reply. Returns whether the client was waiting.
     pub(super) fn answer_nothing(&mut self, key: ClientKey) -> bool {
+        let client = self.clients.get(key).filter(|_| self.counts_costs());
+        let waiting = client.and_then(|client| client.session.as_ref()?.waiting.as_ref());
+        let meter = waiting.and_then(|waiting| self.meter_for(key, waiting.spec, Args::new(&waiting.args())));
         let waited = self.end_key_wait(key);
         if waited {
             // Another client may have taken the element. The reply would show that, so it waits until this is
@@ -307,6 +312,7 @@ impl Server {
                 client.read_offset = offset;
             }
             self.reply(key).nil_array();
+            meter.into_iter().for_each(|meter| self.charge(key, meter));
         }
         waited
     }
