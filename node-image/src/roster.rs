@@ -9,6 +9,7 @@
 //! collisions".
 
 mod offers;
+mod open;
 mod votes;
 
 use std::cmp::Reverse;
@@ -20,7 +21,8 @@ use kv_core::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
 use kv_core::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 
-pub use offers::{Answer, Giving, Offer, Taking};
+pub use offers::{Answer, FAILOVER, Giving, Offer, Taking};
+pub use open::Opening;
 pub use votes::majority;
 
 /// The most nodes in a roster.
@@ -59,8 +61,11 @@ pub struct Card {
     /// The port of the cluster bus, as `CLUSTER NODES` shows it. It is not used.
     pub bus_port: u16,
     /// The slots that the node is giving to another master.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gives: Option<Offer>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "offers::listed")]
+    pub gives: Vec<Offer>,
+    /// The slots of this master whose keys are being moved one by one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub opens: Vec<Opening>,
     /// What the node has done about slots that other masters give to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takes: Vec<Answer>,
@@ -109,7 +114,7 @@ impl ForClients {
 }
 
 /// A slot whose keys are being moved one by one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Open {
     /// `CLUSTER SETSLOT MIGRATING`: keys that are missing here are at this node.

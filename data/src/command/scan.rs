@@ -162,6 +162,6 @@ fn randomkey(ctx: &mut Ctx<'_>, _args: Args<'_>) -> CommandResult {
 }
 
 fn dbsize(ctx: &mut Ctx<'_>, _args: Args<'_>) -> CommandResult {
-    ctx.reply.count(ctx.keyspace.len(ctx.db));
+    ctx.reply.count(ctx.keyspace.shown_len(ctx.db));
     Ok(())
 }

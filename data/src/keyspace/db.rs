@@ -2,7 +2,7 @@
 
 use arrayvec::ArrayVec;
 use foldhash::quality::RandomState;
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
@@ -281,11 +281,19 @@ impl Db {
     }
 
     /// A random entry; with `volatile` one that expires. Each slot is equally likely, however many entries it has.
-    pub(super) fn sample(&self, random: &mut fastrand::Rng, volatile: bool) -> Option<EntryRef<'_>> {
+    pub(super) fn sample(
+        &self,
+        random: &mut fastrand::Rng,
+        volatile: bool,
+        spared: Option<&SlotSet>,
+    ) -> Option<EntryRef<'_>> {
         const ATTEMPTS: usize = 64;
         let slots = if volatile { &self.expiring } else { &self.occupied };
+        let may_go = |slot: &Slot| spared.is_none_or(|spared| !spared.contains(*slot));
         let mut drawn = (0..ATTEMPTS).map(|_| random.u16(..SLOT_COUNT));
-        let slot = drawn.find(|slot| slots.contains(*slot)).or_else(|| slots.next(0))?;
+        let slot = drawn
+            .find(|slot| slots.contains(*slot) && may_go(slot))
+            .or_else(|| std::iter::successors(slots.next(0), |slot| slots.next(slot + 1)).find(may_go))?;
         self.slot(slot)?.sample(random, |entry| !volatile || entry.expire_at != 0)
     }
 

@@ -142,7 +142,9 @@ impl Keyspace {
         }
         while let Some(Candidate { db, key, .. }) = pool.0.pop() {
             let Some((address, place, entry)) = self.locate(db, &key) else { continue };
-            if policy.volatile && entry.expire_at == 0 {
+            if (policy.volatile && entry.expire_at == 0)
+                || (self.staged.is_some() && self.is_staged(key_slot(&key)))
+            {
                 continue;
             }
             self.watches.mark(db, &key, Change::Removed);
@@ -162,10 +164,9 @@ impl Keyspace {
         let count = if policy.volatile { self.expiring_len(at.db) } else { self.len(at.db) };
         let Some(db) = self.db(at.db).filter(|_| count > 0) else { return };
         for _ in 0..samples {
-            let Some(entry) = db.sample(&mut random, policy.volatile) else { continue };
-            if self.staged.is_some() && self.is_staged(key_slot(entry.key)) {
+            let Some(entry) = db.sample(&mut random, policy.volatile, self.staged.as_deref()) else {
                 continue;
-            }
+            };
             let idleness = match policy.by {
                 By::Use => tracking.idleness(entry.access, at.now),
                 By::Expiry => u64::MAX - entry.expire_at,

@@ -585,6 +585,13 @@ impl Keyspace {
         self.staged.as_ref().is_some_and(|staged| staged.contains(slot))
     }
 
+    /// Number of keys in a database, without those of staged slots.
+    #[must_use]
+    pub fn shown_len(&self, db: usize) -> usize {
+        let staged = self.staged.iter().flat_map(|staged| staged.iter());
+        self.len(db) - staged.map(|slot| self.slot_len(db, slot)).sum::<usize>()
+    }
+
     /// Number of keys in a slot.
     #[must_use]
     pub fn slot_len(&self, db: usize, slot: Slot) -> usize {
@@ -661,6 +668,12 @@ impl Keyspace {
         let db = self.db(at.db).filter(|db| db.len() > 0)?;
         let mut picks = (0..ATTEMPTS).filter_map(|_| db.nth(random.usize(..db.len())));
         let shown = |key: &[u8]| self.staged.is_none() || !self.is_staged(key_slot(key));
-        picks.find(|entry| !self.is_gone(entry, at.now) && shown(entry.key)).map(|entry| entry.key)
+        let found = picks.find(|entry| !self.is_gone(entry, at.now) && shown(entry.key));
+        // Staged keys may outnumber the others by far.
+        let among_first = || {
+            let count = self.staged.as_ref().map(|_| self.shown_len(at.db)).filter(|count| *count > 0)?;
+            self.entries(at).take(random.usize(1..=count.min(ATTEMPTS))).last()
+        };
+        found.or_else(among_first).map(|entry| entry.key)
     }
 }

@@ -271,8 +271,21 @@ fn a_sample_is_found_also_beside_pages_that_became_empty() {
         (0..40).for_each(|key| keyspace.set_str(AT, name(key).as_bytes(), &[b'x'; 500], Expire::At(10_000)));
         for key in 1..40 {
             assert!(keyspace.remove(AT, name(key).as_bytes()));
-            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true)).is_some();
+            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true, None)).is_some();
             assert!((0..16).all(found), "{} keys are left in round {round}", 40 - key);
         }
     }
+}
+
+#[test]
+fn a_key_among_many_staged_ones_is_counted_drawn_and_evicted_alone() {
+    let (at, mut keyspace) = (At { db: 0, now: 1 }, Keyspace::new(1));
+    (0..5000).for_each(|n| keyspace.set_str(at, format!("{{b}}{n}").as_bytes(), b"v", Expire::Never));
+    keyspace.set_str(at, b"a", b"v", Expire::Never);
+    keyspace.stage(Some(std::iter::once(key_slot(b"b")).collect()));
+    assert_eq!(keyspace.shown_len(0), 1);
+    assert_eq!(keyspace.random_key(at, &mut fastrand::Rng::with_seed(1)), Some(&b"a"[..]));
+    let policy = Policy { volatile: false, by: super::eviction::By::Chance };
+    let mut evict = || keyspace.evict(policy, 1, at.now, &mut Pool::default()).map(|(_, key)| key);
+    assert_eq!([evict(), evict()], [Some(b"a"[..].into()), None]);
 }

@@ -50,6 +50,9 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"slotmigration" if args.len() == 4 && args.is(2, "prevent-pause") => {
             server.stall_moves(args.integer(3)? != 0)
         }
+        b"slotmigration" if args.len() == 4 && args.is(2, "prevent-failover") => {
+            server.keep_slots(args.integer(3)? != 0)
+        }
         b"change-repl-id" if args.len() == 2 => server.log.fork(&mut server.random),
         b"log" if args.len() == 3 => crate::notice!("DEBUG LOG: {}", String::from_utf8_lossy(args.at(2))),
         b"error" if args.len() == 3 => {

@@ -262,6 +262,8 @@ pub(super) const DEBUG: &[&str] = &[
     "    With 1, scripts may call DEBUG, and CLIENT LIST, INFO, ID and GETNAME.",
     "SLEEP <seconds>",
     "    Stop the server for <seconds>. Decimals allowed.",
+    "SLOTMIGRATION PREVENT-FAILOVER <0|1>",
+    "    Have CLUSTER MIGRATESLOTS stop before it gives up the slots, or go on.",
     "SLOTMIGRATION PREVENT-PAUSE <0|1>",
     "    Have CLUSTER MIGRATESLOTS stop before it holds writes, or go on.",
 ];

@@ -106,14 +106,14 @@ fn target(server: &Server, args: Args<'_>, index: usize) -> Result<NodeId, Comma
 
 /// Replies to CLUSTER GETSLOTMIGRATIONS.
 pub(super) fn reply(server: &mut Server, key: ClientKey) -> CommandResult {
-    let (records, is_managed) = (server.told_moves(), server.routing.is_managed());
+    let records = server.told_moves();
     let mut reply = server.reply(key);
     reply.array(records.len());
-    records.iter().for_each(|record| write(&mut reply, record, is_managed));
+    records.iter().for_each(|record| write(&mut reply, record));
     Ok(())
 }
 
-fn write(reply: &mut Reply<'_>, record: &MoveRecord, is_managed: bool) {
+fn write(reply: &mut Reply<'_>, record: &MoveRecord) {
     let node = |id: Option<NodeId>| id.map(|id| id.to_string()).unwrap_or_default();
     let ranges: Vec<String> =
         record.slots.ranges().iter().map(|range| format!("{}-{}", range.first, range.last)).collect();
@@ -131,7 +131,7 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord, is_managed: bool) {
         ("last_update_time", record.updated),
         ("last_ack_time", record.updated),
     ];
-    let outcome = [("state", state(record, is_managed).to_owned()), ("message", record.message.clone())];
+    let outcome = [("state", state(record).to_owned()), ("message", record.message.clone())];
     // There is no fork, so no memory is copied on write.
     let sizes = [("cow_size", 0), ("remaining_repl_size", record.pending)];
     reply.map(texts.len() + times.len() + outcome.len() + sizes.len());
@@ -154,13 +154,17 @@ fn write(reply: &mut Reply<'_>, record: &MoveRecord, is_managed: bool) {
 }
 
 /// Valkey's word for the state.
-fn state(record: &MoveRecord, is_managed: bool) -> &'static str {
+fn state(record: &MoveRecord) -> &'static str {
     match (record.state, record.part) {
         (MoveState::Connecting, _) => "connecting",
         (MoveState::Copying, MovePart::Export) => "snapshotting",
         (MoveState::Copying, MovePart::Import) => "receiving-snapshot",
-        (MoveState::Following, _) if is_managed => "replicating",
-        (MoveState::Following, _) => "waiting-to-pause",
+        (MoveState::Following, _) => "replicating",
+        (MoveState::Ready, MovePart::Export) => "waiting-to-pause",
+        (MoveState::Ready, MovePart::Import) => "waiting-for-paused",
+        (MoveState::Granted, _) => "failover-granted",
+        (MoveState::Watched, _) => "occurring-on-primary",
+        (MoveState::Cleaning, _) => "cleaning-up",
         (MoveState::Held, _) => "failover-paused",
         (MoveState::Complete, _) => "failover-requested",
         (MoveState::Failed, _) => "failed",

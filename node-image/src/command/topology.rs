@@ -88,7 +88,11 @@ pub(super) fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> Option
         (b"addslotsrange", 4..) if args.len().is_multiple_of(2) => change_slots(server, ranges(args), true),
         (b"delslotsrange", 4..) if args.len().is_multiple_of(2) => change_slots(server, ranges(args), false),
         (b"flushslots", 2) => flush_slots(server),
-        (b"setslot", 4..) => set_slot(server, args),
+        (b"setslot", 4..) => {
+            let timeout = args.integer(args.len() - 1).ok().filter(|_| args.is(args.len() - 2, "timeout"));
+            let timeout = timeout.and_then(|millis| u64::try_from(millis).ok());
+            return Some(set_slot(server, args).map(|()| server.confirm_card(key, timeout)));
+        }
         (b"bumpepoch", 2) => return Some(bump_epoch(server, key)),
         (b"set-config-epoch", 3) => set_epoch(server, args),
         (
@@ -183,8 +187,7 @@ fn replicate(server: &mut Server, args: Args<'_>) -> CommandResult {
         return refuse("ERR To set a master the node must be empty and without assigned slots.");
     }
     revise(server, |roster| {
-        let open: Vec<Slot> = roster.all_open().map(|(slot, _)| slot).collect();
-        open.into_iter().for_each(|slot| roster.set_open(slot, None));
+        roster.close_all();
         roster.amend(|own| own.master = Some(id));
     })
 }
@@ -288,7 +291,7 @@ fn flush_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
         _ if args.is(3, "sync") => false,
         _ => return Err(CommandError::Syntax),
     };
-    let arrives = roster(server)?.taking().is_some_and(|answer| answer.slots.contains(slot));
+    let arrives = roster(server)?.taking().any(|answer| answer.slots.contains(slot));
     if arrives || server.ordered_slots().contains(slot) {
         return Err(CommandError::text(format!("TRYAGAIN Slot {slot} is being migrated")));
     }
@@ -326,13 +329,12 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
     if own.master.is_some() {
         return Err(CommandError::text("ERR Please use SETSLOT only with masters."));
     }
-    if known.taking().is_some() {
+    if known.taking().next().is_some() {
         return Err(CommandError::text("ERR Slot import in progress."));
     }
     if !server.ordered_slots().is_empty() {
         return Err(CommandError::text("ERR Slot export in progress."));
     }
-    // Valkey waits this long for its replicas. Here they learn of the change as all other nodes do.
     let timeout_at = args.len().checked_sub(2).filter(|at| *at >= 4 && args.is(*at, "timeout"));
     if let Some(at) = timeout_at {
         let invalid = |_| CommandError::text("ERR timeout is not an integer or out of range");

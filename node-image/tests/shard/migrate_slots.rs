@@ -12,6 +12,7 @@ use crate::support::{Process, Run, eventually, until};
 use crate::unmanaged::{End, first, id, owners, pair, send_all, start};
 
 const DURABLE: [&str; 2] = ["--appendonly", "yes"];
+const DEBUG: [&str; 4] = ["--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0"];
 
 fn slot() -> String {
     key_slot(b"x").to_string()
@@ -34,8 +35,31 @@ fn outcome(node: &Process) -> String {
     eventually("the move ends", || Some(latest(node, "state")).filter(is_over))
 }
 
+/// How many keys a node stores, also those that clients do not see.
 fn keys(node: &Process) -> usize {
-    node.run(&["DBSIZE"]).unwrap()
+    let info: String = node.run(&["INFO", "keyspace"]).unwrap();
+    info.split_once("keys=").map_or(0, |(_, rest)| rest.split(',').next().unwrap().parse().unwrap())
+}
+
+/// The states of a node's moves, the latest first.
+fn states(node: &Process) -> Vec<String> {
+    let moves: Vec<BTreeMap<String, String>> = node.run(&["CLUSTER", "GETSLOTMIGRATIONS"]).unwrap();
+    moves.iter().map(|one| one["state"].clone()).collect()
+}
+
+/// Lets the moves of a giver stop before a step, or go on.
+fn prevent(giver: &Process, step: &str, on: bool) {
+    let () = giver
+        .run(&["DEBUG", "SLOTMIGRATION", &format!("PREVENT-{step}"), if on { "1" } else { "0" }])
+        .unwrap();
+}
+
+/// Swaps a replica with its master.
+fn swap(replica: &Process, master: &Process) {
+    let () = replica.run(&["CLUSTER", "FAILOVER"]).unwrap();
+    until("they have swapped", || {
+        replica.info("role") == "master" && master.info("master_link_status") == "up"
+    });
 }
 
 fn replica_of(master: &Process) -> Process {
@@ -57,7 +81,7 @@ fn assert_owns(owner: &Process, other: &Process, count: usize) {
 
 /// Two masters in the middle of a slow move, and the number of keys.
 fn moving() -> (Process, Process, usize) {
-    let (giver, taker) = pair(&DURABLE);
+    let (giver, taker) = pair(&[&DURABLE[..], &DEBUG].concat());
     let mut client = giver.connect();
     (0..200).for_each(|n| client.run::<()>(&["SET", &format!("{{x}}{n}"), &"v".repeat(2000)]).unwrap());
     let () = client.run(&["CONFIG", "SET", "kv-move-rate", "10kb"]).unwrap();
@@ -186,7 +210,7 @@ fn a_taker_that_is_killed_after_it_decided_has_the_slot() {
 }
 
 #[test]
-fn moves_wait_for_their_turn_and_can_be_cancelled() {
+fn moves_exclude_each_other_and_can_be_cancelled() {
     let (giver, taker, count) = moving();
     let (mut wire, to, slot) = (Wire::connect(&giver), id(&taker), slot());
     for (line, refusal) in [
@@ -202,18 +226,20 @@ fn moves_wait_for_their_turn_and_can_be_cancelled() {
         assert!(reply.contains(refusal), "{line}: {reply}");
     }
     // This is the word of valkey-cli.
+    prevent(&giver, "PAUSE", true);
     wire.send(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE\0", "1", "5", "NODE", &to]);
-    assert_eq!((wire.read(), latest(&giver, "state")), ("+OK".into(), "connecting".into()));
+    assert_eq!(wire.read(), "+OK");
     assert_eq!(wire.run("CLUSTER CANCELSLOTMIGRATIONS"), "+OK");
     assert_eq!(wire.run("CLUSTER GETSLOTMIGRATIONS").matches("cancelled").count(), 2);
     assert_eq!(wire.run("CLUSTER CANCELSLOTMIGRATIONS"), "-ERR No migrations ongoing");
     assert_owns(&giver, &taker, count);
 
+    prevent(&giver, "PAUSE", false);
     assert_eq!(
         wire.run(&format!("CLUSTER MIGRATESLOTS SLOTSRANGE 1 5 NODE {to} SLOTSRANGE 7 9 NODE {to}")),
         "+OK"
     );
-    assert_eq!(outcome(&giver), "success");
+    until("both succeed", || states(&giver)[..2] == ["success"; 2]);
     assert_eq!(owners(&taker).values().filter(|port| **port == taker.port).count(), 8);
     assert_eq!(wire.run("CONFIG SET cluster-slot-migration-log-max-len 1"), "+OK");
     until("one move is remembered", || {
@@ -248,4 +274,133 @@ fn a_slot_is_flushed_on_replicas_too_and_a_replica_can_leave() {
 
     let () = replica.run(&["CLUSTER", "REPLICATE", "NO", "ONE"]).unwrap();
     assert_eq!((replica.info("role"), keys(&replica), keys(&master)), ("master".into(), 0, 2));
+}
+
+#[test]
+fn eight_moves_run_at_a_time_and_each_gets_its_own_writes() {
+    let (giver, taker) = pair(&DEBUG);
+    let tags: Vec<String> = (0..10).map(|n| format!("{{{n}}}")).collect();
+    let (mut wire, to) = (Wire::connect(&giver), id(&taker));
+    prevent(&giver, "PAUSE", true);
+    for tag in &tags {
+        let slot = key_slot(tag.as_bytes());
+        assert_eq!(wire.run(&format!("INCR {tag}")), ":1");
+        assert_eq!(wire.run(&format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {to}")), "+OK");
+    }
+    until("eight are ready", || {
+        states(&giver) == [&["connecting"; 2][..], &["waiting-to-pause"; 8]].concat()
+    });
+    assert_eq!(states(&taker), ["waiting-for-paused"; 8]);
+    tags.iter().for_each(|tag| assert_eq!(wire.run(&format!("INCR {tag}")), ":2"));
+    prevent(&giver, "PAUSE", false);
+    until("all succeed", || states(&giver) == ["success"; 10]);
+    tags.iter().for_each(|tag| assert_eq!(taker.run::<i64>(&["GET", tag]).unwrap(), 2));
+    assert_eq!(keys(&giver), 0);
+}
+
+#[test]
+fn arriving_keys_are_hidden_at_replicas_too_and_go_when_the_taker_is_replaced() {
+    let (giver, taker) = pair(&DEBUG);
+    let replica = replica_of(&taker);
+    let () = giver.run(&["MSET", "{x}1", "v", "{x}2", "v"]).unwrap();
+    let shown = |node: &Process| ["DBSIZE", "KEYS *", "SCAN 0"].map(|line| Wire::connect(node).run(line));
+    let nothing = shown(&taker);
+    prevent(&giver, "PAUSE", true);
+    migrate(&giver, &taker);
+    until("the replica has the keys", || keys(&replica) == 2 && states(&replica) == ["occurring-on-primary"]);
+    assert_eq!([shown(&taker), shown(&replica)], [nothing.clone(), nothing]);
+
+    swap(&replica, &taker);
+    for node in [&taker, &replica] {
+        assert_eq!((outcome(node), keys(node)), ("failed".into(), 0));
+        assert_eq!(latest(node, "message"), "A failover occurred during slot import");
+    }
+    assert_eq!(outcome(&giver), "failed");
+    prevent(&giver, "PAUSE", false);
+    migrate(&giver, &replica);
+    until("the old master shows the keys", || taker.run::<usize>(&["DBSIZE"]).unwrap() == 2);
+    until("it has seen the move", || states(&taker) == ["success", "failed"]);
+}
+
+#[test]
+fn a_giver_that_holds_writes_for_too_long_serves_again() {
+    let (giver, taker) = pair(&DEBUG);
+    let mut wire = Wire::connect(&giver);
+    assert_eq!(wire.run("CONFIG SET cluster-manual-failover-timeout 50"), "+OK");
+    prevent(&giver, "FAILOVER", true);
+    migrate(&giver, &taker);
+    assert_eq!(outcome(&giver), "failed");
+    assert!(latest(&giver, "message").starts_with("Unpaused before migration completed"));
+    assert_eq!(wire.run("SET {x}1 v"), "+OK");
+
+    assert_eq!(wire.run("CONFIG SET cluster-manual-failover-timeout 5000"), "+OK");
+    migrate(&giver, &taker);
+    until("writes are held", || giver.info("paused_reason") == "slot_migration_in_progress");
+    wire.send(&["SET", "{x}2", "v"]);
+    prevent(&giver, "FAILOVER", false);
+    assert!(wire.read().starts_with("-MOVED"));
+}
+
+#[test]
+fn a_move_to_a_node_that_has_ended_says_so() {
+    let (giver, mut taker) = pair(&[]);
+    let (to, slot) = (id(&taker), slot());
+    taker.kill();
+    let () = giver.run(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &to]).unwrap();
+    assert_eq!(outcome(&giver), "failed");
+    assert_eq!(latest(&giver, "message"), "Unable to connect to target node: Connection refused");
+}
+
+#[test]
+fn a_move_key_by_key_is_known_to_replicas_and_goes_on_with_successors() {
+    let (giver, taker) = pair(&DEBUG);
+    let (giver_heir, taker_heir) = (replica_of(&giver), replica_of(&taker));
+    let slot = slot();
+    let mark = |node: &Process, how: &str, other: &Process| {
+        assert_eq!(
+            Wire::connect(node).run(&format!("CLUSTER SETSLOT {slot} {how} {} TIMEOUT 0", id(other))),
+            "+OK"
+        );
+    };
+    let send = |from: &Process, to: &Process, key: &str| {
+        assert_eq!(Wire::connect(from).run(&format!("MIGRATE 127.0.0.1 {} {key} 0 20000", to.port)), "+OK");
+    };
+    let ask = |to: &Process| format!("-ASK {slot} 127.0.0.1:{}", to.port);
+    let () = giver.run(&["MSET", "{x}1", "v", "{x}2", "v"]).unwrap();
+    mark(&taker, "IMPORTING", &giver);
+    mark(&giver, "MIGRATING", &taker);
+    send(&giver, &taker, "{x}1");
+    let mut reader = Wire::connect(&giver_heir);
+    assert_eq!(reader.run("READONLY"), "+OK");
+    until("the reader is sent on", || reader.run("EXISTS {x}1") == ask(&taker));
+    until("the other key is read here", || reader.run("EXISTS {x}2") == ":1");
+    assert!(reader.run("DEL {x}1").starts_with("-MOVED"));
+    let mut asking = Wire::connect(&taker_heir);
+    assert_eq!([asking.run("READONLY"), asking.run("ASKING")], ["+OK"; 2]);
+    assert!(asking.run("DEL {x}1").starts_with("-MOVED"), "a replica takes no write");
+
+    swap(&giver_heir, &giver);
+    swap(&taker_heir, &taker);
+    until("clients are sent to the successor", || reader.run("EXISTS {x}1") == ask(&taker_heir));
+    send(&giver_heir, &taker_heir, "{x}2");
+    until("the taker knows the giver's successor", || {
+        Wire::connect(&taker_heir).run("CLUSTER NODES").contains(&format!("-<-{}]", id(&giver_heir)))
+    });
+    mark(&giver_heir, "NODE", &taker_heir);
+    assert_owns(&taker_heir, &giver_heir, 2);
+}
+
+#[test]
+fn setslot_with_a_timeout_fails_if_a_replica_does_not_hear_of_it() {
+    let (giver, taker) = pair(&DEBUG);
+    let replica = replica_of(&giver);
+    let (mut wire, line) = (Wire::connect(&giver), format!("CLUSTER SETSLOT 1 MIGRATING {}", id(&taker)));
+    until("the master knows its replica", || {
+        wire.run("CLUSTER NODES").contains("slave") && wire.run("INFO replication").contains("state=online")
+    });
+    replica.signal(Signal::STOP);
+    assert!(wire.run(&format!("{line} TIMEOUT 10")).starts_with("-NOREPLICAS"));
+    replica.signal(Signal::CONT);
+    assert_eq!(wire.run(&format!("{line} TIMEOUT 0")), "+OK");
+    assert!(Wire::connect(&replica).run("CLUSTER NODES").contains("[1->-"));
 }

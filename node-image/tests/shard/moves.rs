@@ -333,7 +333,9 @@ fn what_is_still_coming_in_is_seen_by_nobody_and_goes_when_it_is_given_up() {
     pair.nodes[0].run::<()>(&["SET", &short, "1", "PX", "100"]).unwrap();
     pair.import_and_follow(&low_slots());
     let mut target = pair.nodes[1].connect();
-    until("the keys are there", || target.run::<usize>(&["DBSIZE"]).unwrap() >= keys.len());
+    let stored = || usize::try_from(pair.nodes[1].report().keys).unwrap();
+    until("the keys are there", || stored() >= keys.len());
+    assert_eq!(target.run::<usize>(&["DBSIZE"]).unwrap(), 0);
     assert_eq!(target.run::<Vec<String>>(&["KEYS", "*"]).unwrap(), Vec::<String>::new());
     let (cursor, seen): (u64, Vec<String>) = target.run(&["SCAN", "0", "COUNT", "100000"]).unwrap();
     assert_eq!((cursor, seen), (0, vec![]));
@@ -341,10 +343,10 @@ fn what_is_still_coming_in_is_seen_by_nobody_and_goes_when_it_is_given_up() {
     assert!(is_moved(target.run::<String>(&["GET", &keys[0]])));
     // The source says when a key expires.
     until("it expires", || pair.nodes[0].report().keys == keys.len() as u64);
-    until("it does here", || target.run::<usize>(&["DBSIZE"]).unwrap() == keys.len());
+    until("it does here", || stored() == keys.len());
     // It would be lost with the rest.
     pair.import(&SlotSet::default()).unwrap();
-    until("they are deleted", || target.run::<usize>(&["DBSIZE"]).unwrap() == 0);
+    until("they are deleted", || stored() == 0);
     until("the source knows", || pair.nodes[0].report().export.is_none());
     assert_eq!(pair.nodes[0].report().keys, keys.len() as u64);
     assert_eq!(pair.nodes[1].report().import, None);

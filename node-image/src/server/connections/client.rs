@@ -409,7 +409,9 @@ impl Client {
     pub fn account(&self) -> Account {
         match &self.kind {
             Kind::Replica(feed) if feed.state != FeedState::Handshake => Account::Replica,
-            Kind::Parent | Kind::Export | Kind::Import => Account::Source,
+            // Each eviction adds to the output of an export, as to that of a replica.
+            Kind::Export => Account::Replica,
+            Kind::Parent | Kind::Import => Account::Source,
             _ if self.no_evict || self.user.is_peer() => Account::Spared,
             _ => Account::Evictable,
         }

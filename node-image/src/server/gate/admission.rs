@@ -150,7 +150,7 @@ impl Server {
             return Verdict::Redirect(error);
         }
         let asking = client.session.as_ref().is_some_and(|session| session.asking);
-        if opens && let Some(verdict) = self.route_open(slot, found, asking, any) {
+        if opens && let Some(verdict) = self.route_open(slot, found, asking, any, readonly && !writes) {
             return verdict;
         }
         readonly |= self.tunables.replica_reads && self.is_single_shard();
@@ -304,16 +304,28 @@ impl Server {
         is_message && self.replication.link().is_none() && !self.may_originate()
     }
 
-    /// Decides about a request for a slot whose keys are being moved. `None` if the usual rules apply.
-    fn route_open(&self, slot: Slot, found: Found, asking: bool, any: Flags) -> Option<Verdict> {
+    /// Decides about a request for a slot whose keys are being moved. `None` if the usual rules apply. A replica
+    /// decides as its master does about the requests that it `may_serve`.
+    fn route_open(
+        &self,
+        slot: Slot,
+        found: Found,
+        asking: bool,
+        any: Flags,
+        may_serve: bool,
+    ) -> Option<Verdict> {
         let roster = self.routing.roster()?;
+        let leader = roster.leader();
+        if leader != roster.me() && (!may_serve || self.is_stale()) {
+            return None;
+        }
         let again = || {
             let text = "TRYAGAIN Multiple keys request during rehashing of slot";
             Some(Verdict::Redirect(CommandError::text(text)))
         };
         match roster.open(slot)? {
             _ if found.leave => Some(Verdict::Run),
-            Open::Migrating(_) if !found.missing || roster.owner(slot) != Some(roster.me()) => None,
+            Open::Migrating(_) if !found.missing || roster.owner(slot) != Some(leader) => None,
             Open::Migrating(_) if found.here => again(),
             Open::Migrating(target) => {
                 let address = self.routing.redirection(target, Side::Internal)?;

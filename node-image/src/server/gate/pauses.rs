@@ -59,6 +59,7 @@ impl Server {
             self.gate.client_pause.map(|pause| (pause.all, pause.until, "client_pause")),
             self.gate.pause.map(|pause| (false, pause.until, "failover_in_progress")),
             self.replication.failover().map(|_| (false, self.clock.instant, "failover_in_progress")),
+            self.slots_held_until().map(|until| (false, until, "slot_migration_in_progress")),
             ends.map(|until| (false, until, "shutdown_in_progress")),
         ];
         let (all, until, reason) = pauses.into_iter().flatten().max()?;

@@ -125,7 +125,8 @@ impl Server {
         true
     }
 
-    fn find_replica(&self, (host, port): &(String, u16)) -> Option<&Feed> {
+    /// The feed of the replica that listens at this address.
+    pub(in crate::server) fn find_replica(&self, (host, port): &(String, u16)) -> Option<&Feed> {
         let is = |(client, feed): &(&crate::server::Client, &Feed)| {
             let named = feed.address == *host || client.peer.ip().to_string() == *host;
             let local = *host == "localhost" && client.peer.ip().is_loopback();

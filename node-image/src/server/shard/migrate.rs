@@ -54,6 +54,11 @@ struct Migration {
 }
 
 impl Migrations {
+    /// Whether no keys are on their way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.under_way.is_empty()
+    }
+
     /// Whether a command would change a key that is being sent.
     pub(in crate::server) fn hold(&self, db: usize, spec: &CommandSpec, args: Args<'_>) -> bool {
         let may_write = spec.flags.contains(Flags::WRITE)
@@ -161,6 +166,7 @@ impl Server {
             migration.receipt = Some(receipt);
         }
         self.settle_migrations();
+        self.heed_replicas(); // the next MIGRATE may follow at once
     }
 
     /// Ends the migrations that have an answer. If writes are held, the keys stay locked until they are not.

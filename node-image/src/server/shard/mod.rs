@@ -2,6 +2,7 @@
 //! move. Code that reacts to a new config or map belongs here.
 
 mod announce;
+mod echoes;
 mod herald;
 mod lease;
 pub(super) mod migrate;

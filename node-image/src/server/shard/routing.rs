@@ -567,7 +567,7 @@ impl Routing {
     #[must_use]
     pub fn is_between(&self) -> bool {
         !self.known.between().is_empty()
-            || self.roster.as_ref().is_some_and(|roster| roster.given().is_some())
+            || self.roster.as_ref().is_some_and(|roster| roster.given().next().is_some())
     }
 
     /// The shard that owns a slot.

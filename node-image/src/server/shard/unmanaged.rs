@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
+use super::echoes::Echoes;
 use super::vigil::Vigil;
 use crate::command::CommandError;
 use crate::exchange::{Exchange, Heard, Letter, Whom};
 use crate::outside::{Address, Login};
 use crate::persist::{StateError, random_node_id};
 use crate::roster::{Card, MOST_NODES, Roster, majority};
-use crate::server::{ClientKey, Event, Server};
+use crate::server::{Blocked, ClientKey, Event, Server};
 use crate::{notice, warning};
 
 /// What this node knows of the others, apart from their cards in the roster.
@@ -29,6 +30,7 @@ pub(crate) struct Neighbours {
     meeting: BTreeMap<(String, u16), Instant>,
     /// The letter that is sent to other nodes.
     letter: Option<Letter>,
+    echoes: Echoes,
     /// Slots that another node has won, though this node has keys in them.
     lost: SlotSet,
     /// Until when this replica asks its master to swap places.
@@ -42,7 +44,10 @@ pub(crate) struct Neighbours {
     unheard_until: Option<Instant>,
 }
 
-/// How long a replica asks its master to swap places. This is the same time as in Redis.
+/// How long `CLUSTER SETSLOT` waits for replicas, unless it names a time. This is the same time as in Valkey.
+const CONFIRM_MS: u64 = 2000;
+
+/// How long a replica asks its master to swap places at most. This is the same time as in Redis.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The master may hold writes for this much longer, so that the replica knows the result first.
@@ -58,6 +63,10 @@ impl Server {
     /// If the roster cannot be written. It is then unchanged.
     pub(crate) fn revise(&mut self, change: impl FnOnce(&mut Roster)) -> Result<(), StateError> {
         let neighbours = &self.shard.neighbours;
+        let change = |roster: &mut Roster| {
+            change(roster);
+            roster.settle_open();
+        };
         if self.routing.revise(change, &neighbours.down)? {
             self.after_revision();
         }
@@ -100,6 +109,7 @@ impl Server {
             None if own.master.is_none() && self.replication.failover().is_none() => self.follow_nobody(),
             None => {}
         }
+        self.hide_passing_keys();
         self.drop_foreign_channels();
         self.invalidate_foreign_keys();
         self.forget_foreign_costs();
@@ -143,6 +153,7 @@ impl Server {
         if let Err(error) = self.shard.neighbours.exchange.tell(addresses, &letter, urgent, tell) {
             warning!("Cannot start a thread to talk to another node of the cluster: {error}");
         }
+        self.shard.neighbours.echoes.send(&letter);
         self.shard.neighbours.letter = Some(letter);
     }
 
@@ -180,6 +191,7 @@ impl Server {
         if self.routing.roster().is_some_and(|roster| roster.own().master.is_some()) {
             let shard = Some(random_node_id()?);
             self.revise(|roster| {
+                roster.close_all();
                 roster.amend(|own| (own.master, own.slots, own.shard) = (None, SlotSet::default(), shard));
             })?;
             self.delete_copy();
@@ -207,7 +219,7 @@ impl Server {
             ));
         }
         self.revise(|roster| roster.ask(true)).map_err(|error| CommandError::text(format!("ERR {error}")))?;
-        self.shard.neighbours.asks_until = Some(self.clock.instant + CHANGE_TIMEOUT);
+        self.shard.neighbours.asks_until = Some(self.clock.instant + self.change_timeout());
         Ok(())
     }
 
@@ -227,7 +239,7 @@ impl Server {
             )));
         }
         self.revise(Roster::bid).map_err(|error| CommandError::text(format!("ERR {error}")))?;
-        self.shard.neighbours.asks_until = Some(self.clock.instant + CHANGE_TIMEOUT);
+        self.shard.neighbours.asks_until = Some(self.clock.instant + self.change_timeout());
         Ok(())
     }
 
@@ -238,13 +250,26 @@ impl Server {
         in_time && self.routing.roster().is_some_and(|roster| asks(roster.own()))
     }
 
-    /// Accepts requests of replicas to swap places. While slots move, requests wait, because the replica could not go
-    /// on with that.
-    fn heed_replicas(&mut self) {
-        let rests =
-            |roster: &&Roster| !roster.has_open() && roster.offer().is_none() && roster.taking().is_none();
+    /// How long a replica asks its master to swap places: `cluster-manual-failover-timeout`, but at most
+    /// [`CHANGE_TIMEOUT`], on which the master relies.
+    pub(super) fn change_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.settings.number("cluster-manual-failover-timeout"))
+            .min(CHANGE_TIMEOUT)
+    }
+
+    /// Accepts requests of replicas to swap places. Requests wait for `MIGRATE`, for the last steps of a move, and
+    /// until the replica knows of the moves that it will have to go on with or to clean up.
+    pub(super) fn heed_replicas(&mut self) {
+        let rests = |roster: &&Roster| !roster.is_finishing_move() && self.shard.migrations.is_idle();
         let Some(roster) = self.routing.roster().filter(rests) else { return };
-        let asked = roster.asked().filter(|asked| self.shard.neighbours.heeded != Some(*asked));
+        let is_informed = |id: NodeId| {
+            let echo = self.shard.neighbours.echoes.at(id);
+            let moves = roster.has_open() || roster.taking().next().is_some();
+            !moves || (echo.revision >= roster.own().revision && echo.has_marks == roster.has_open())
+        };
+        let asked = roster
+            .asked()
+            .filter(|asked| self.shard.neighbours.heeded != Some(*asked) && is_informed(asked.0));
         let asked: Vec<_> =
             asked.filter_map(|asked| Some((asked, place_of(roster.cards().get(&asked.0)?)))).collect();
         for (asked, place) in asked {
@@ -257,6 +282,37 @@ impl Server {
     /// The nodes that this node has a connection to, and since when, in Unix milliseconds.
     pub(crate) fn links(&self) -> Vec<(NodeId, u64)> {
         self.shard.neighbours.linked.iter().map(|(id, since)| (*id, *since)).collect()
+    }
+
+    /// Replies `OK` when the replicas have this node's present card, or after [`CONFIRM_MS`]. A client that names a
+    /// time (0 for no limit) gets an error after that time.
+    pub(crate) fn confirm_card(&mut self, key: ClientKey, timeout_ms: Option<u64>) {
+        let revision = self.routing.roster().map_or(0, |roster| roster.own().revision);
+        let insists = timeout_ms.is_some();
+        if self.is_executing(key) || self.replicas_know(revision, insists) {
+            return self.reply(key).ok();
+        }
+        let time = Some(timeout_ms.unwrap_or(CONFIRM_MS)).filter(|millis| *millis > 0);
+        let deadline = time.and_then(|millis| self.clock.instant.checked_add(Duration::from_millis(millis)));
+        self.wait(key, Blocked::Card { revision, insists, deadline });
+    }
+
+    /// Whether all replicas that follow this node have this revision of its card. Those that have left the last letter
+    /// unanswered count only for a client that `insists`.
+    pub(in crate::server) fn replicas_know(&self, revision: u64, insists: bool) -> bool {
+        let Some(roster) = self.routing.roster() else { return true };
+        let Neighbours { echoes, linked, .. } = &self.shard.neighbours;
+        let follows = |card: &Card| self.find_replica(&place_of(card)).is_some_and(|feed| feed.online());
+        let mut replicas = roster.cards().iter().filter(|(_, card)| card.master == Some(roster.me()));
+        !replicas.any(|(id, card)| {
+            echoes.at(*id).revision < revision && (insists || linked.contains_key(id)) && follows(card)
+        })
+    }
+
+    /// For how long another node has not been heard.
+    pub(super) fn silence_of(&self, id: NodeId) -> Duration {
+        let heard = self.liveness().heard_ms(id);
+        Duration::from_millis(heard.map_or(0, |heard| self.clock.unix_ms.saturating_sub(heard)))
     }
 
     /// Whether this node has begun to talk to the others.
@@ -277,6 +333,9 @@ impl Server {
                 true => _ = linked.entry(id).or_insert(self.clock.unix_ms),
                 false => _ = linked.remove(&id),
             }
+        }
+        if let (Whom::Node(id), Err(error)) = (&whom, &answer) {
+            self.note_unreachable(*id, error);
         }
         let Ok(letter) = answer else { return };
         match &whom {
@@ -319,7 +378,9 @@ impl Server {
 
     fn learn(&mut self, letter: &Letter, local: Option<IpAddr>, meets: bool) {
         self.shard.vigil.liveness.hear(letter.from, (self.clock.instant, self.clock.unix_ms));
+        self.shard.neighbours.echoes.hear(self.routing.id(), letter);
         self.learn_cards(letter, local, meets);
+        self.answer_waits();
         if self.shard.neighbours.unheard.remove(&letter.from) && self.shard.neighbours.unheard.is_empty() {
             self.retry_held();
         }
@@ -335,7 +396,7 @@ impl Server {
             if meets {
                 roster.welcome(letter.from);
             }
-            lost = roster.merge(&letter.cards, now);
+            lost = roster.hear(letter.from, &letter.cards, now);
             if let Some(ip) = local.filter(|_| roster.own().ip.is_empty()) {
                 roster.amend(|own| own.ip = ip.to_canonical().to_string());
             }

@@ -70,6 +70,19 @@ impl Server {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
     }
 
+    /// Replies to `CLUSTER SETSLOT` if the replicas know of it or the time is `over`. Returns whether there was a reply.
+    fn answer_card(&mut self, key: ClientKey, revision: u64, insists: bool, over: bool) -> bool {
+        let known = self.replicas_know(revision, insists);
+        if known || over {
+            self.unblock(key);
+            match known || !insists {
+                true => self.reply(key).ok(),
+                false => self.reply(key).error("NOREPLICAS Not enough good replicas to write."),
+            }
+        }
+        known || over
+    }
+
     /// Makes a client wait. Its further requests do not run until then.
     pub(in crate::server) fn wait(&mut self, key: ClientKey, why: Blocked) {
         if let Some(client) = self.clients.get_mut(key) {
@@ -94,6 +107,9 @@ impl Server {
             Some(Blocked::Offset { mark, deadline }) => {
                 !self.answer_offset(key, &mark, is_over(deadline, now))
             }
+            Some(Blocked::Card { revision, insists, deadline }) => {
+                !self.answer_card(key, revision, insists, is_over(deadline, now))
+            }
             Some(Blocked::Pause | Blocked::Keys | Blocked::Migrate | Blocked::Shutdown) | None => false,
         });
         self.waits.clients = waiting;
@@ -103,7 +119,9 @@ impl Server {
     /// waiting.
     pub(crate) fn end_wait(&mut self, key: ClientKey, error: bool) -> bool {
         match self.clients.get(key).and_then(|client| client.blocked) {
-            None | Some(Blocked::Pause | Blocked::Migrate | Blocked::Shutdown) => return false,
+            None | Some(Blocked::Pause | Blocked::Migrate | Blocked::Card { .. } | Blocked::Shutdown) => {
+                return false;
+            }
             Some(Blocked::Keys) if !error => return self.answer_nothing(key),
             Some(Blocked::Keys) => _ = self.end_key_wait(key),
             Some(blocked @ (Blocked::Wait { .. } | Blocked::Offset { .. })) => {

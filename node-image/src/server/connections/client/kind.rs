@@ -91,6 +91,15 @@ pub enum Blocked {
     },
     /// `MIGRATE`: until the target has the keys.
     Migrate,
+    /// `CLUSTER SETSLOT`: until the replicas have heard of the change, or until the deadline.
+    Card {
+        /// The revision of this node's card that has the change.
+        revision: u64,
+        /// Whether the client has named a time, and gets an error after it.
+        insists: bool,
+        /// When the wait ends; `None` for never.
+        deadline: Option<Instant>,
+    },
     /// `SHUTDOWN`: until the process ends, or the shutdown is cancelled.
     Shutdown,
     /// `WAITOFFSET`: until this node has reached an offset, or until the deadline.

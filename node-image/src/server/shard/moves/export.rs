@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kv_core::control::{ExportReport, NodeState};
+use kv_core::directive::Value;
 use kv_core::progress::{Moved, Progress};
 use kv_core::shard::Transfer;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
 
 use super::entries::{Batch, push_demand, push_removal};
 use super::pace::Pace;
-use super::{Part, Partner, SLICE, State};
+use super::{COPIED, Moves, Part, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
 use crate::keyspace::{At, Keyspace};
+use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
 use crate::server::{ClientKey, Kind, Refusal, Server};
@@ -22,7 +24,8 @@ use crate::{notice, warning};
 const AHEAD: usize = 1024 * 1024;
 
 /// The most bytes that may wait to be sent, apart from one part of a copied value. If the target does not read for
-/// long, the export fails, and must begin again.
+/// long, the export fails, and must begin again. Without an operator, `client-output-buffer-limit replica` can lower
+/// this.
 const MOST: usize = 256 * 1024 * 1024;
 
 /// Writes can be held when no more bytes than this wait to be sent.
@@ -40,6 +43,8 @@ const BEAT: Duration = Duration::from_secs(1);
 /// Slots that are being sent to another master.
 #[derive(Debug)]
 pub(super) struct Export {
+    /// The name of the move.
+    name: String,
     client: ClientKey,
     to: Partner,
     slots: SlotSet,
@@ -60,7 +65,6 @@ pub(super) struct Export {
     bytes: (usize, usize),
     /// The longest time for which writes were held.
     longest_hold: Duration,
-    pace: Pace,
     beat: Instant,
 }
 
@@ -145,11 +149,10 @@ impl Export {
         let Some(begun) = &mut self.begun else { return self.begin_slot(keyspace, out) };
         if !begun.scanned {
             let mut sent = 0;
+            // Expired keys go, too. Otherwise neither node might ever announce their end.
             begun.cursor = keyspace.scan_slot(0, self.next, begun.cursor, |entry| {
-                if !entry.is_expired(now) {
-                    batch.add(out, &entry);
-                    sent += 1;
-                }
+                batch.add(out, &entry);
+                sent += 1;
             });
             begun.scanned = begun.cursor == 0;
             self.keys += sent;
@@ -187,7 +190,14 @@ impl Export {
         self.copied = true;
         if let Some(id) = &self.given {
             encode(out, &[b"KV", b"MARK", id.as_bytes()]);
+        } else if self.to.shard().is_none() {
+            encode(out, &[b"PING", COPIED.as_bytes()]);
         }
+    }
+
+    /// Whether more keys are to be copied now. `pending` bytes wait to be sent. `rdb-key-save-delay` slows the copy down.
+    fn is_due(&self, pending: usize, now: Instant) -> bool {
+        !self.copied && pending < AHEAD && SAVING.of(self.keys) <= now.saturating_duration_since(self.began)
     }
 
     /// Handles a change to keys of a slot. If the slot was sent, the change is passed on. If the slot is being sent,
@@ -225,30 +235,45 @@ impl Server {
                 format!("ERR database {db} has keys, and a cluster of several shards has database 0 only");
             return Err(CommandError::text(text));
         }
-        self.drop_export("another one was asked for");
+        self.drop_exports("another one was asked for");
+        let name = random_hex(&mut self.random);
         if given.is_none() {
             let target = self.routing.shards().find(|config| config.shard == to).map(|config| config.master);
-            let name = random_hex(&mut self.random);
-            self.note_begun(name, Part::Export, &slots, target);
+            self.note_begun(name.clone(), Part::Export, &slots, target);
         }
-        self.send_slots(key, Partner::Shard(to), slots, given);
+        self.send_slots(key, name, Partner::Shard(to), slots, given);
         Ok(())
     }
 
+    pub(super) fn export_named(&self, name: &str) -> Option<&Export> {
+        self.shard.moves.exports.iter().find(|export| export.name == name)
+    }
+
     /// Begins to send slots to a client. `given` is the id of their transfer if they were given away already.
-    pub(super) fn send_slots(&mut self, key: ClientKey, to: Partner, slots: SlotSet, given: Option<String>) {
+    pub(super) fn send_slots(
+        &mut self,
+        key: ClientKey,
+        name: String,
+        to: Partner,
+        slots: SlotSet,
+        given: Option<String>,
+    ) {
         self.log.record(); // changes are passed on as they are added to the stream
         self.reply(key).simple("OK");
         let libraries = self.functions.texts();
         let Some(client) = self.clients.get_mut(key) else { return };
         client.kind = Kind::Export;
-        // Clients that use functions on these keys will need them at the target.
-        for text in libraries {
+        // A shard that an operator adds has no functions yet. Without an operator, users load them at each master.
+        for text in libraries.into_iter().filter(|_| to.shard().is_some()) {
             encode(&mut client.output, &[b"FUNCTION", b"LOAD", &text]);
         }
         notice!("Slots {slots} are sent to {to} at {}", client.peer);
         let total = slots.iter().map(|slot| self.keyspace.slot_memory(0, slot)).sum();
-        self.shard.moves.export = Some(Export {
+        if self.shard.moves.exports.is_empty() {
+            self.shard.moves.pace = Some(Pace::new(self.tunables.move_rate, self.clock.instant));
+        }
+        self.shard.moves.exports.push(Export {
+            name,
             client: key,
             to,
             slots,
@@ -263,7 +288,6 @@ impl Server {
             began: self.clock.instant,
             bytes: (total, 0),
             longest_hold: Duration::ZERO,
-            pace: Pace::new(self.tunables.move_rate, self.clock.instant),
             beat: self.clock.instant,
         });
         self.review_waiting(); // none may wait for keys of several slots from now on
@@ -274,28 +298,31 @@ impl Server {
     /// # Errors
     /// If the slots are not being exported, or were not sent completely.
     pub(crate) fn hold_slots(&mut self, to: u16, slots: &SlotSet, time: Duration) -> CommandResult {
-        let export = self.shard.moves.export.as_ref();
-        let export = export.filter(|export| export.to == Partner::Shard(to) && export.slots == *slots);
-        if !export.is_some_and(|export| export.copied && export.given.is_none()) {
-            return Err(CommandError::text("ERR these slots were not sent yet"));
-        }
-        self.hold_export(time);
+        let export =
+            self.shard.moves.exports.iter().find(|it| it.to == Partner::Shard(to) && it.slots == *slots);
+        let export = export.filter(|export| export.copied && export.given.is_none());
+        let name = export.ok_or(CommandError::text("ERR these slots were not sent yet"))?.name.clone();
+        self.hold_export(&name, time);
         Ok(())
     }
 
-    /// Whether all keys were sent, and so few changes wait that writes can be held.
-    pub(super) fn is_nearly_sent(&self) -> bool {
-        let is_short =
-            |export: &Export| self.clients.get(export.client).is_some_and(|it| it.pending() <= LITTLE);
-        self.shard.moves.export.as_ref().is_some_and(|export| export.copied && is_short(export))
+    /// Whether all keys were sent, and so few changes wait that writes can be held. That is [`LITTLE`], or more if
+    /// `slot-migration-max-failover-repl-bytes` says so.
+    pub(super) fn is_nearly_sent(&self, export: &Export) -> bool {
+        let most = match self.config.settings.get("slot-migration-max-failover-repl-bytes") {
+            Some(Value::Integer(bytes)) => usize::try_from(*bytes).unwrap_or(usize::MAX).max(LITTLE),
+            _ => LITTLE,
+        };
+        export.copied && self.clients.get(export.client).is_some_and(|client| client.pending() <= most)
     }
 
-    /// Holds writes to the slots of the export, unless they are held already, and sends a mark.
-    pub(super) fn hold_export(&mut self, time: Duration) {
+    /// Holds writes to the slots of an export, unless they are held already, and sends a mark.
+    pub(super) fn hold_export(&mut self, name: &str, time: Duration) {
         let since = self.clock.instant;
         let until = since + time.min(LONGEST);
         let id = random_hex(&mut self.random);
-        if let Some(export) = self.shard.moves.export.as_mut().filter(|export| export.hold.is_none())
+        if let Some(export) =
+            self.shard.moves.exports.iter_mut().find(|it| it.name == name && it.hold.is_none())
             && let Some(client) = self.clients.get_mut(export.client)
         {
             encode(&mut client.output, &[b"KV", b"MARK", id.as_bytes()]);
@@ -306,7 +333,7 @@ impl Server {
 
     /// The state of the export, for reports.
     pub(in crate::server) fn export_report(&self) -> Option<ExportReport> {
-        let export = self.shard.moves.export.as_ref()?;
+        let export = self.shard.moves.exports.first()?;
         let pending = self.clients.get(export.client).map_or(0, |client| client.pending());
         Some(ExportReport {
             to: export.to.shard()?,
@@ -328,14 +355,14 @@ impl Server {
     /// the slots. The target may close the connection before that.
     pub(super) fn note_given(&mut self) {
         let now = self.clock.instant;
-        let Some(export) = &mut self.shard.moves.export else { return };
+        let Some(export) = self.shard.moves.exports.first_mut() else { return };
         let progress = export.progress(now);
         let Some(hold) = export.hold.as_mut().filter(|hold| !hold.given) else { return };
         let Some(to) = export.to.shard() else { return };
         hold.given = true;
         let moved = Moved { slots: export.slots.clone(), to, progress };
         self.shard.moves.leaving = Some(Leaving { since: hold.since, moved });
-        self.note_done(Part::Export);
+        self.shard.moves.journal.end(&export.name, State::Done, "", self.clock.unix_ms / 1000);
     }
 
     /// Called when another shard serves the slots that were given away. Waiting clients are redirected now.
@@ -349,29 +376,33 @@ impl Server {
         self.shard.moves.moved = Some(moved);
     }
 
-    pub(super) fn can_export(&self) -> bool {
-        self.shard.moves.export.as_ref().is_some_and(|export| {
-            let pending = self.clients.get(export.client).map_or(0, |client| client.pending());
-            !export.copied && pending < AHEAD && export.pace.lets(self.clock.instant)
-        })
+    /// The index of the first export that has keys to copy now.
+    fn due_export(&self) -> Option<usize> {
+        let (Moves { exports, pace, .. }, now) = (&self.shard.moves, self.clock.instant);
+        let pending = |export: &Export| self.clients.get(export.client).map_or(0, |client| client.pending());
+        let due = exports.iter().position(|export| export.is_due(pending(export), now));
+        due.filter(|_| pace.as_ref().is_some_and(|pace| pace.lets(now)))
     }
 
+    pub(super) fn can_export(&self) -> bool {
+        self.due_export().is_some()
+    }
+
+    /// Copies keys of one export. The earliest goes first, so that the changes of few slots have to be passed on.
     pub(super) fn step_export(&mut self) {
-        if !self.can_export() {
-            return;
-        }
+        let Some(index) = self.due_export() else { return };
         let began = Instant::now();
         let now = self.clock.unix_ms;
-        let Some(export) = &mut self.shard.moves.export else { return };
+        let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
+        let Some(export) = exports.get_mut(index) else { return };
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let mut batch = Batch::new(self.keyspace.tracking(), now);
-        while !export.copied && client.pending() < AHEAD && export.pace.lets(began) && began.elapsed() < SLICE
-        {
+        while export.is_due(client.pending(), began) && pace.lets(began) && began.elapsed() < SLICE {
             let before = client.output.len();
             export.step(&self.keyspace, now, &mut batch, &mut client.output);
             let sent = client.output.len().saturating_sub(before);
             export.largest = export.largest.max(sent);
-            export.pace.sent(sent, began);
+            pace.sent(sent, began);
         }
         let before = client.output.len();
         batch.end(&mut client.output);
@@ -381,18 +412,21 @@ impl Server {
                 export.slots.iter().map(|slot| (slot, self.counters.demand().of(slot))),
             );
         }
-        export.pace.sent(client.output.len() - before, began);
+        pace.sent(client.output.len() - before, began);
         self.clients.queue_write(export.client);
     }
 
     /// Passes on a change to keys that are being exported.
     pub(super) fn pass_effect(&mut self, args: &[&[u8]]) {
-        let Some(export) = &mut self.shard.moves.export else { return };
-        let Some(spec) = table::lookup(args.first().copied().unwrap_or_default()) else { return };
+        let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
+        let name = args.first().copied().filter(|_| !exports.is_empty());
+        let Some(spec) = name.and_then(table::lookup) else { return };
         let args = Args::new(args);
         let keys: Vec<&[u8]> = spec.keys.positions(args).into_iter().map(|at| args.at(at)).collect();
         if args.is(0, "function") && args.is(1, "load") {
-            if let Some(client) = self.clients.get_mut(export.client) {
+            if let Some(export) = exports.iter().find(|export| export.to.shard().is_some())
+                && let Some(client) = self.clients.get_mut(export.client)
+            {
                 encode(&mut client.output, args.all());
                 self.clients.queue_write(export.client);
             }
@@ -400,55 +434,76 @@ impl Server {
         }
         // All keys of a command are in the same slot.
         let Some(slot) = keys.first().map(|key| key_slot(key)) else { return };
-        if !export.slots.contains(slot) || export.given.is_some() {
-            return;
-        }
+        let concerned = exports.iter_mut().rev().find(|export| export.slots.contains(slot));
+        let Some(export) = concerned.filter(|export| export.given.is_none()) else { return };
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let before = client.output.len();
         export.pass(slot, &keys, args.all(), &mut client.output);
-        export.pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
-        if client.pending() > MOST.saturating_add(export.largest) {
-            return self.drop_export("the target does not take it");
+        pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
+        let most = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
+            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, MOST),
+            _ => MOST,
+        };
+        if client.pending() > most.saturating_add(export.largest) {
+            let name = export.name.clone();
+            return self
+                .drop_export(&name, "Connection lost to target: it does not take the changes fast enough");
         }
         self.clients.queue_write(export.client);
     }
 
     /// Ends an export. If the slots should still move, the target asks again.
-    pub(super) fn drop_export(&mut self, why: &str) {
-        if let Some(export) = self.shard.moves.export.take() {
-            self.clients.doom(export.client);
-            // Without an operator the end of the connection does not tell how the move ends.
-            if !self.shard.moves.orders.note_broken(why, self.clock.instant) {
-                warning!("The export of the slots {} to {} ends: {why}", export.slots, export.to);
-                self.note_failed(Part::Export, why);
-            }
-            self.retry_held();
+    pub(super) fn drop_export(&mut self, name: &str, why: &str) {
+        let Some(index) = self.shard.moves.exports.iter().position(|export| export.name == name) else {
+            return;
+        };
+        let export = self.shard.moves.exports.remove(index);
+        self.clients.doom(export.client);
+        // Without an operator the end of the connection does not tell how the move ends.
+        if !self.shard.moves.orders.note_broken(name, why, self.clock.instant) {
+            warning!("The export of the slots {} to {} ends: {why}", export.slots, export.to);
+            self.note_end(name, State::Failed, why);
+        }
+        self.retry_held();
+    }
+
+    /// Ends all exports.
+    pub(super) fn drop_exports(&mut self, why: &str) {
+        while let Some(name) = self.shard.moves.exports.first().map(|export| export.name.clone()) {
+            self.drop_export(&name, why);
         }
     }
 
-    /// Handles the end of the target's connection.
+    /// Handles the end of a target's connection.
     pub(in crate::server) fn on_export_closed(&mut self, key: ClientKey) {
-        if self.shard.moves.export.as_ref().is_some_and(|export| export.client == key) {
-            self.drop_export("Connection lost to target");
+        let export = self.shard.moves.exports.iter().find(|export| export.client == key);
+        if let Some(name) = export.map(|export| export.name.clone()) {
+            self.drop_export(&name, "Connection lost to target");
         }
     }
 
     pub(super) fn tend_export(&mut self) {
         let now = self.clock.instant;
-        let Some(export) = &mut self.shard.moves.export else { return };
-        export.pace.set(self.tunables.move_rate, now);
-        if now.duration_since(export.beat) >= BEAT
-            && let Some(client) = self.clients.get_mut(export.client)
-        {
-            export.beat = now;
-            encode(&mut client.output, &[b"PING"]);
-            self.clients.queue_write(export.client);
+        let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
+        pace.set(self.tunables.move_rate, now);
+        let mut released = false;
+        for export in exports {
+            if now.duration_since(export.beat) >= BEAT
+                && let Some(client) = self.clients.get_mut(export.client)
+            {
+                export.beat = now;
+                encode(&mut client.output, &[b"PING"]);
+                self.clients.queue_write(export.client);
+            }
+            // After the slots were given away, the hold lasts until the other shard serves them.
+            let own = self.routing.config().is_some_and(|config| config.slots.is_superset(&export.slots));
+            if let Some(hold) = export.hold.take_if(|hold| own && now >= hold.until) {
+                export.longest_hold = export.longest_hold.max(now.saturating_duration_since(hold.since));
+                warning!("The slots {} were not given away in time: writes go on here.", export.slots);
+                released = true;
+            }
         }
-        // After the slots were given away, the hold lasts until the other shard serves them.
-        let own = self.routing.config().is_some_and(|config| config.slots.is_superset(&export.slots));
-        if let Some(hold) = export.hold.take_if(|hold| own && now >= hold.until) {
-            export.longest_hold = export.longest_hold.max(now.saturating_duration_since(hold.since));
-            warning!("The slots {} were not given away in time: writes go on here.", export.slots);
+        if released {
             self.retry_held();
         }
     }
@@ -473,6 +528,7 @@ mod tests {
         }
         let (slot, now) = (key_slot(b"x"), Instant::now());
         let mut export = Export {
+            name: String::new(),
             client: ClientKey(0),
             to: Partner::Shard(1),
             slots: std::iter::once(slot).collect(),
@@ -487,7 +543,6 @@ mod tests {
             began: now,
             bytes: (0, 0),
             longest_hold: Duration::ZERO,
-            pace: Pace::new(None, now),
             beat: now,
         };
         let (mut batch, mut out) = (Batch::new(keyspace.tracking(), at.now), Vec::new());

@@ -2,13 +2,15 @@
 //! the keys are sent, and gives the slots away when the taker has them. `roster/offers.rs` has the rules.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
-use super::{Export, Part, Partner, Record, State};
+use super::{MOST_RUNNING, Part, Partner, Record, State};
 use crate::command::{CommandError, CommandResult};
+use crate::outside::OutsideError;
 use crate::replication::random_hex;
 use crate::roster::{Giving, Offer, Roster, Taking};
 use crate::server::{ClientKey, Server};
@@ -17,7 +19,8 @@ use crate::{notice, warning};
 /// How many moves may wait for their turn.
 const MOST_WAITING: usize = 1000;
 
-/// How long writes are held for a taker that does not have everything yet.
+/// How long writes are held for a taker that does not have everything yet. Twice
+/// `cluster-manual-failover-timeout` counts if that is less.
 const HOLD: Duration = Duration::from_secs(5);
 
 /// How long a taker that is not busy may take to ask for the keys.
@@ -26,22 +29,30 @@ const ANSWER: Duration = Duration::from_secs(10);
 /// How long the giver waits for the taker's reason after the export has ended.
 const REASON: Duration = Duration::from_millis(500);
 
-/// The moves that users have asked for. They run one after the other.
+/// How long the next letter of a taker may take without any fault.
+const LETTER: Duration = Duration::from_secs(1);
+
+/// Valkey's words for a move whose giver has lost the slots, or was replaced.
+const NOT_OWNED: &str = "Slots are no longer owned by myself";
+
+/// The moves that users have asked for.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
     waiting: VecDeque<Record>,
-    present: Option<Present>,
+    running: Vec<Running>,
     /// Whether moves stop before they hold writes, for tests.
     stalled: bool,
+    /// Whether moves stop before they give up the slots, for tests.
+    keeps: bool,
 }
 
-/// The move of this node's offer. An offer without it is from before a restart, or from a replaced master.
+/// The move of an offer of this node. An offer without it is from before a restart, or from a replaced master.
 #[derive(Debug)]
-struct Present {
+struct Running {
     offer: Offer,
     /// Since when the taker could have asked for the keys. `None` once it has.
     unasked: Option<Instant>,
-    /// Why the export has ended, and when.
+    /// Why the export has ended or cannot begin, and when.
     broken: Option<(String, Instant)>,
 }
 
@@ -60,18 +71,23 @@ impl Orders {
         self.waiting.iter().rev()
     }
 
-    /// Notes that the export has ended. Returns false if it is none of a user's move.
-    pub(super) fn note_broken(&mut self, why: &str, now: Instant) -> bool {
-        self.present.as_mut().map(|present| present.broken = Some((why.to_owned(), now))).is_some()
+    fn running_mut(&mut self, name: &str) -> Option<&mut Running> {
+        self.running.iter_mut().find(|running| running.offer.name == name)
+    }
+
+    /// Notes that an export has ended. Returns false if it is none of a user's move.
+    pub(super) fn note_broken(&mut self, name: &str, why: &str, now: Instant) -> bool {
+        self.running_mut(name).map(|running| running.broken = Some((why.to_owned(), now))).is_some()
     }
 }
 
 impl Server {
     /// The slots that this node gives away, now or when their turn comes.
     pub(crate) fn ordered_slots(&self) -> SlotSet {
-        let offer = self.routing.roster().and_then(Roster::offer).filter(|offer| offer.stage != Giving::Gone);
-        let present = offer.map(|offer| offer.slots.clone()).unwrap_or_default();
-        self.shard.moves.orders.waiting.iter().fold(present, |all, record| all.union(&record.slots))
+        let offers = self.routing.roster().map(Roster::offers).unwrap_or_default();
+        let offered = offers.iter().filter(|offer| offer.stage != Giving::Gone).map(|offer| &offer.slots);
+        let waiting = self.shard.moves.orders.waiting.iter().map(|record| &record.slots);
+        offered.chain(waiting).fold(SlotSet::default(), SlotSet::union)
     }
 
     /// `CLUSTER MIGRATESLOTS`: moves each set of slots to its node.
@@ -98,12 +114,13 @@ impl Server {
     /// # Errors
     /// If there is no such move, or if the roster cannot be written.
     pub(crate) fn cancel_moves(&mut self) -> CommandResult {
-        let offered =
-            self.routing.roster().and_then(Roster::offer).is_some_and(|it| it.stage == Giving::Offered);
-        if offered {
-            self.revise(|roster| roster.amend(|own| own.gives = None))
+        let offers = self.routing.roster().map(Roster::offers).unwrap_or_default();
+        let offered = offers.iter().filter(|offer| offer.stage == Giving::Offered);
+        let names: Vec<String> = offered.map(|offer| offer.name.clone()).collect();
+        if !names.is_empty() {
+            self.revise(|roster| names.iter().for_each(|name| roster.withdraw(name)))
                 .map_err(|error| CommandError::text(format!("ERR {error}")))?;
-            self.end_order(State::Cancelled, "");
+            names.iter().for_each(|name| self.end_order(name, State::Cancelled, ""));
         } else if self.shard.moves.orders.waiting.is_empty() {
             return Err(CommandError::text(match self.routing.is_between() {
                 true => {
@@ -113,7 +130,7 @@ impl Server {
             }));
         }
         for record in std::mem::take(&mut self.shard.moves.orders.waiting) {
-            self.shard.moves.journal.add_ended(Record { state: State::Cancelled, ..record });
+            self.shard.moves.journal.add(Record { state: State::Cancelled, ..record });
         }
         Ok(())
     }
@@ -123,78 +140,123 @@ impl Server {
         self.shard.moves.orders.stalled = stalled;
     }
 
+    /// `DEBUG SLOTMIGRATION PREVENT-FAILOVER`: lets moves stop before they give up the slots, or go on.
+    pub(crate) fn keep_slots(&mut self, keeps: bool) {
+        self.shard.moves.orders.keeps = keeps;
+    }
+
     /// `CLUSTER KV-EXPORT`: the taker asks for the keys of an offer. From now on its connection receives commands.
     ///
     /// # Errors
     /// If there is no such offer, or its keys were asked for before.
     pub(crate) fn export_offer(&mut self, key: ClientKey, name: &[u8]) -> CommandResult {
-        let present = self.shard.moves.orders.present.as_mut().filter(|it| it.offer.name.as_bytes() == name);
-        let offer = present.and_then(|present| present.unasked.take().map(|_| present.offer.clone()));
+        let running = self.shard.moves.orders.running_mut(&String::from_utf8_lossy(name));
+        let offer = running.and_then(|running| running.unasked.take().map(|_| running.offer.clone()));
         let offer = offer.ok_or(CommandError::text("ERR these slots are not offered any more"))?;
-        self.send_slots(key, Partner::Node(offer.to), offer.slots, None);
+        self.send_slots(key, offer.name, Partner::Node(offer.to), offer.slots, None);
         Ok(())
     }
 
-    /// Does what is due for this node's offer, or makes the next one.
+    /// Handles a letter that did not reach the node `to`. Moves to it that have not begun fail, if it has refused the
+    /// connection or the login.
+    pub(in crate::server::shard) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError) {
+        let why = match error {
+            OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                "Unable to connect to target node: Connection refused".to_owned()
+            }
+            OutsideError::Refused(text) if text.contains("WRONGPASS") || text.contains("NOAUTH") => {
+                format!("Failed to AUTH to target node: {text}")
+            }
+            _ => return,
+        };
+        for running in &mut self.shard.moves.orders.running {
+            if running.offer.to == to && running.unasked.is_some() && running.broken.is_none() {
+                running.broken = Some((why.clone(), self.clock.instant));
+            }
+        }
+    }
+
+    /// How far a move has come, if the cards of its offer say more than its export, whose state is `state`.
+    pub(super) fn state_of_offer(&self, name: &str, state: State) -> State {
+        let Some(roster) = self.routing.roster() else { return state };
+        let Some(offer) = roster.offers().iter().find(|offer| offer.name == name) else { return state };
+        match state {
+            _ if offer.stage != Giving::Offered => State::Granted,
+            State::Held if roster.answer_to(offer) == Some(&Taking::Complete) => State::Granted,
+            State::Following if roster.has_caught_up(offer) => State::Ready,
+            _ => state,
+        }
+    }
+
+    /// Does what is due for this node's offers, and makes the next ones.
     pub(super) fn step_giving(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
-        let Some(offer) = roster.offer().cloned() else {
-            if let Some(present) = &self.shard.moves.orders.present {
-                let why = match roster.answer_to(&present.offer) {
-                    Some(Taking::Failed(why)) => why.clone(),
-                    _ => "the source or the target is no master of this cluster any more".to_owned(),
-                };
-                self.end_order(State::Failed, &why);
-            }
-            return self.make_offer();
+        let offers = roster.offers().to_vec();
+        let why = |offer: &Offer| match roster.answer_to(offer) {
+            _ if roster.leader() != roster.me() => NOT_OWNED.to_owned(),
+            Some(Taking::Failed(why)) => why.clone(),
+            _ => "the source or the target is no master of this cluster any more".to_owned(),
         };
+        let made = self.shard.moves.orders.running.iter().map(|running| &running.offer);
+        let gone = made.filter(|made| offers.iter().all(|offer| offer.name != made.name));
+        let gone: Vec<(String, String)> = gone.map(|offer| (offer.name.clone(), why(offer))).collect();
+        gone.iter().for_each(|(name, why)| self.end_order(name, State::Failed, why));
+        offers.iter().for_each(|offer| self.step_offer(offer));
+        while self.make_offer() {}
+    }
+
+    fn step_offer(&mut self, offer: &Offer) {
+        let name = offer.name.as_str();
         let revised = match offer.stage {
-            Giving::Offered => match self.next_step(&offer) {
+            Giving::Offered => match self.next_step(offer) {
                 Step::Wait => Ok(()),
-                Step::Hold => return self.hold_export(HOLD),
-                Step::Give => self.revise(Roster::give),
+                Step::Hold => return self.hold_export(name, HOLD.min(2 * self.change_timeout())),
+                Step::Give => self.revise(|roster| roster.give(name)),
                 Step::Fail(why) => {
-                    let withdrawn = self.revise(|roster| roster.amend(|own| own.gives = None));
-                    self.end_order(State::Failed, &why);
+                    let withdrawn = self.revise(|roster| roster.withdraw(name));
+                    self.end_order(name, State::Failed, &why);
                     withdrawn
                 }
             },
             Giving::Given => Ok(()),
             Giving::Gone if self.has_strays(&offer.slots) => return self.find_leftovers(),
-            Giving::Gone => self.revise(|roster| roster.amend(|own| own.gives = None)).map(|()| {
-                self.end_order(State::Done, "");
-                self.make_offer();
-            }),
+            Giving::Gone => {
+                self.revise(|roster| roster.withdraw(name)).map(|()| self.end_order(name, State::Done, ""))
+            }
         };
         if let Err(error) = revised {
-            self.end_order(State::Failed, &error.to_string());
+            self.end_order(name, State::Failed, &error.to_string());
         }
     }
 
     fn next_step(&mut self, offer: &Offer) -> Step {
         let now = self.clock.instant;
-        let is_down = self.routing.map().is_some_and(|map| map.down.contains(&offer.to));
-        let (Some(roster), Some(present)) = (self.routing.roster(), &mut self.shard.moves.orders.present)
-        else {
+        let is_silent = self.routing.map().is_some_and(|map| map.down.contains(&offer.to))
+            || self.silence_of(offer.to).saturating_sub(LETTER) > self.tunables.repl_timeout;
+        let running = self.shard.moves.orders.running_mut(&offer.name);
+        let (Some(roster), Some(running)) = (self.routing.roster(), running) else {
             return Step::Fail(String::new());
         };
         let fail = |why: &str| Step::Fail(why.to_owned());
         let answer = roster.answer_to(offer);
-        match (answer, &present.broken) {
+        match (answer, &running.broken) {
             (Some(Taking::Failed(theirs)), Some((own, _))) if own != theirs => {
                 return Step::Fail(format!("{own}; at the target: {theirs}"));
+            }
+            (Some(Taking::Failed(theirs)), None) if running.unasked.is_none() => {
+                return Step::Fail(format!("Connection lost to target; at the target: {theirs}"));
             }
             (Some(Taking::Failed(why)), _) => return fail(why),
             (_, Some((why, since))) if now.duration_since(*since) >= REASON => return fail(why),
             (_, Some(_)) => return Step::Wait,
-            _ if !roster.own().slots.is_superset(&offer.slots) => {
-                return fail("the slots are not this master's any more");
+            _ if !roster.own().slots.is_superset(&offer.slots) => return fail(NOT_OWNED),
+            _ if !roster.leads(offer.to) => {
+                return fail("Connection lost to target: it is no master of this cluster any more");
             }
-            _ if !roster.leads(offer.to) => return fail("the target is no master of this cluster any more"),
-            _ if is_down => return fail("the target does not answer"),
+            _ if is_silent => return fail("Timed out after too long with no interaction"),
             _ => {}
         }
-        if let Some(since) = &mut present.unasked {
+        if let Some(since) = &mut running.unasked {
             let others = roster.cards().get(&offer.to).into_iter().flat_map(|card| &card.takes);
             if others.filter(|other| other.is_open()).any(|other| other.name != offer.name) {
                 *since = now;
@@ -206,38 +268,54 @@ impl Server {
                 false => Step::Wait,
             };
         }
-        match self.shard.moves.export.as_ref().and_then(Export::held_until) {
-            Some(_) if answer == Some(&Taking::Complete) => Step::Give,
-            Some(until) if now >= until => fail("the target did not get the last writes in time"),
-            None if self.is_nearly_sent() && !self.shard.moves.orders.stalled => Step::Hold,
+        let Some(export) = self.export_named(&offer.name) else { return Step::Wait };
+        // A replica that is taking this master's place would not know of the next step.
+        let stays = self.replication.failover().is_none();
+        // Requests for slots that are given up wait only so long after the first of them was.
+        let is_stuck = self.shard.moves.between_since.is_some_and(|since| now.duration_since(since) > LETTER);
+        let Orders { stalled, keeps, .. } = self.shard.moves.orders;
+        let may_hold = stays && !is_stuck && !stalled && roster.has_caught_up(offer);
+        match export.held_until() {
+            Some(_) if answer == Some(&Taking::Complete) && stays && !keeps => Step::Give,
+            Some(until) if now >= until => {
+                fail("Unpaused before migration completed: the target did not get the last writes in time")
+            }
+            None if may_hold && self.is_nearly_sent(export) => Step::Hold,
             _ => Step::Wait,
         }
     }
 
-    /// Offers the slots of the next move, unless the node must first do something else.
-    fn make_offer(&mut self) {
+    /// Offers the slots of the next move, unless the node must first do something else. Returns whether another move
+    /// may follow.
+    fn make_offer(&mut self) -> bool {
         let leads = self.replication.link().is_none();
-        if leads && (self.may_be_replaced() || self.storage.loading().is_some()) {
-            return;
+        let is_full = self.routing.roster().is_none_or(|roster| roster.offers().len() >= MOST_RUNNING);
+        let is_busy = is_full || self.may_be_replaced() || self.storage.loading().is_some();
+        if self.replication.failover().is_some() || (leads && is_busy) {
+            return false;
         }
-        let Some(record) = self.shard.moves.orders.waiting.pop_front() else { return };
-        let Some(to) = record.target else { return };
-        let offer =
-            Offer { name: record.name.clone(), to, slots: record.slots.clone(), stage: Giving::Offered };
+        let Some(record) = self.shard.moves.orders.waiting.pop_front() else { return false };
+        let Some(to) = record.target else { return true };
+        let name = record.name.clone();
+        let offer = Offer { name: name.clone(), to, slots: record.slots.clone(), stage: Giving::Offered };
         self.shard.moves.journal.add(record);
         let unasked = Some(self.clock.instant);
-        self.shard.moves.orders.present = Some(Present { offer: offer.clone(), unasked, broken: None });
-        if !leads || self.replication.failover().is_some() {
-            self.end_order(State::Failed, "the source is no master any more");
-        } else if let Err(error) = self.revise(|roster| roster.amend(|own| own.gives = Some(offer))) {
-            self.end_order(State::Failed, &error.to_string());
+        self.shard.moves.orders.running.push(Running { offer: offer.clone(), unasked, broken: None });
+        if !leads {
+            self.end_order(&name, State::Failed, NOT_OWNED);
+        } else if let Err(error) = self.revise(|roster| roster.amend(|own| own.gives.push(offer))) {
+            self.end_order(&name, State::Failed, &error.to_string());
+            return false;
         }
+        true
     }
 
-    /// Records the end of the present move, and closes its export.
-    fn end_order(&mut self, state: State, why: &str) {
-        self.drop_export(why);
-        let Some(Present { offer, .. }) = self.shard.moves.orders.present.take() else { return };
+    /// Records the end of a move, and closes its export.
+    fn end_order(&mut self, name: &str, state: State, why: &str) {
+        self.drop_export(name, why);
+        let running = &mut self.shard.moves.orders.running;
+        let Some(index) = running.iter().position(|running| running.offer.name == name) else { return };
+        let Running { offer, .. } = running.remove(index);
         match state {
             State::Done => {
                 notice!("The slots {} are node {}'s", offer.slots, offer.to);
@@ -248,6 +326,6 @@ impl Server {
             }
             _ => {}
         }
-        self.shard.moves.journal.end(Part::Export, state, why, self.clock.unix_ms / 1000);
+        self.note_end(name, state, why);
     }
 }

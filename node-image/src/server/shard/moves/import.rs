@@ -8,11 +8,12 @@ use kv_core::id::NodeId;
 use kv_core::shard::Transfer;
 use kv_core::slot::{Slot, SlotSet};
 
-use super::{Part, Partner, State};
+use super::{COPIED, Part, Partner, State};
 use crate::command::{Args, CommandError, CommandResult};
 use crate::keyspace::{At, Usage};
 use crate::outside::{Address, OutsideError, connect};
 use crate::replication::random_hex;
+use crate::roster::FAILOVER;
 use crate::server::{Blocked, ClientKey, Event, Kind, Refusal, Server, User};
 use crate::tls::Socket;
 use crate::{notice, warning};
@@ -32,14 +33,18 @@ const MOST_LAG: u64 = 32 * 1024 * 1024;
 /// Slots that are being imported from another master.
 #[derive(Debug)]
 pub(super) struct Import {
-    generation: u64,
+    id: u64,
     /// The name of the move.
     name: String,
     from: Partner,
     source: NodeId,
     slots: SlotSet,
     stage: Stage,
+    /// Whether the first copy of all keys was applied. Only a source without an operator says when that is.
+    copied: bool,
     complete: Option<Completion>,
+    /// Since when all keys have been here, and replicas are waited for.
+    pub(super) complete_since: Option<Instant>,
     error: Option<(String, Instant)>,
 }
 
@@ -56,6 +61,18 @@ enum Stage {
 pub(crate) type Arrival = Result<(TcpStream, Vec<u8>), OutsideError>;
 
 impl Import {
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_fed_by(&self, key: ClientKey) -> bool {
+        matches!(self.stage, Stage::Streaming(of) if of == key)
+    }
+
     pub(super) fn slots(&self) -> &SlotSet {
         &self.slots
     }
@@ -63,6 +80,7 @@ impl Import {
     pub(super) fn state(&self) -> State {
         match self.stage {
             _ if self.complete.is_some() => State::Complete,
+            _ if self.copied => State::Ready,
             Stage::Clearing | Stage::Connecting => State::Connecting,
             Stage::Streaming(_) | Stage::Over => State::Copying,
         }
@@ -94,7 +112,7 @@ impl Server {
             return Err(Refusal::NotMaster.into());
         }
         if slots.is_empty() {
-            self.drop_import();
+            self.drop_imports();
             return Ok(());
         }
         let own = self.routing.config().is_some_and(|config| {
@@ -106,7 +124,7 @@ impl Server {
         }
         let source = self.routing.shards().find(|config| config.shard == from).map(|config| config.master);
         let source = source.ok_or(CommandError::text("ERR the shard to import from is not known here"))?;
-        if let Some(import) = &self.shard.moves.import
+        if let Some(import) = self.shard.moves.imports.first()
             && (import.from, &import.slots) == (Partner::Shard(from), &slots)
         {
             let failed = import.error.as_ref().map(|(_, at)| self.clock.instant.duration_since(*at));
@@ -115,7 +133,7 @@ impl Server {
                 return Ok(());
             }
         }
-        self.drop_import();
+        self.drop_imports();
         let name = random_hex(&mut self.random);
         self.note_begun(name.clone(), Part::Import, &slots, Some(source));
         self.receive_slots(Partner::Shard(from), source, slots, name);
@@ -128,22 +146,37 @@ impl Server {
         self.log.record(); // a flush is noticed as it is added to the stream
         self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).without(&slots);
         self.shard.moves.generation += 1;
-        self.keyspace.stage(Some(slots.clone()));
-        self.shard.moves.import = Some(Import {
-            generation: self.shard.moves.generation,
+        self.shard.moves.imports.push(Import {
+            id: self.shard.moves.generation,
             name,
             from,
             source,
             slots,
             stage: Stage::Clearing,
+            copied: false,
             complete: None,
+            complete_since: None,
             error: None,
         });
+        self.hide_passing_keys();
+    }
+
+    pub(super) fn import_ids(&self) -> Vec<u64> {
+        self.shard.moves.imports.iter().map(Import::id).collect()
+    }
+
+    pub(super) fn import_mut(&mut self, id: u64) -> Option<&mut Import> {
+        self.shard.moves.imports.iter_mut().find(|import| import.id == id)
+    }
+
+    /// The id of the import that a connection feeds.
+    fn import_fed_by(&self, key: ClientKey) -> Option<u64> {
+        self.shard.moves.imports.iter().find(|import| import.is_fed_by(key)).map(Import::id)
     }
 
     /// The state of the import, for reports.
     pub(in crate::server) fn import_report(&self) -> Option<ImportReport> {
-        let import = self.shard.moves.import.as_ref()?;
+        let import = self.shard.moves.imports.first()?;
         Some(ImportReport {
             from: import.from.shard()?,
             source: import.source,
@@ -153,24 +186,28 @@ impl Server {
         })
     }
 
+    /// An import whose old keys can be deleted now.
+    fn clearing(&self) -> Option<&Import> {
+        let import = self.shard.moves.imports.iter().find(|import| matches!(import.stage, Stage::Clearing));
+        import.filter(|_| self.may_originate())
+    }
+
     pub(super) fn can_clear(&self) -> bool {
-        let clears = |import: &Import| matches!(import.stage, Stage::Clearing);
-        self.shard.moves.import.as_ref().is_some_and(clears) && self.may_originate()
+        self.clearing().is_some()
     }
 
     pub(super) fn step_import(&mut self) {
-        if !self.can_clear() {
+        let Some((id, slots)) = self.clearing().map(|import| (import.id, import.slots.clone())) else {
             return;
-        }
-        let Some(slots) = self.shard.moves.import.as_ref().map(|import| import.slots.clone()) else { return };
+        };
         if self.delete_keys_of(&slots, 0).is_none() {
-            self.ask_source();
+            self.ask_source(id);
         }
     }
 
     /// The address of the source, and the request for its slots.
-    fn export_request(&self) -> Option<(Address, Vec<String>)> {
-        let import = self.shard.moves.import.as_ref()?;
+    fn export_request(&self, id: u64) -> Option<(Address, Vec<String>)> {
+        let import = self.shard.moves.imports.iter().find(|import| import.id == id)?;
         let Some((identity, from)) = self.routing.identity().zip(import.from.shard()) else {
             let address = Address { login: self.login(), ..self.address(import.source) };
             return Some((address, ["CLUSTER", "KV-EXPORT", &import.name].map(str::to_owned).into()));
@@ -182,54 +219,54 @@ impl Server {
     }
 
     /// Asks the source on a separate thread.
-    fn ask_source(&mut self) {
-        let Some((address, args)) = self.export_request() else { return };
-        let Some(import) = &mut self.shard.moves.import else { return };
+    fn ask_source(&mut self, id: u64) {
+        let Some((address, args)) = self.export_request(id) else { return };
+        let Some(import) = self.import_mut(id) else { return };
         import.stage = Stage::Connecting;
-        let generation = import.generation;
         let mailbox = self.mailbox();
         let ask = move || {
             let arrival = connect(&address, TIMEOUT).and_then(|mut source| {
                 source.call(&args)?;
                 Ok(source.into_parts())
             });
-            mailbox.send(Event::Import(generation, arrival));
+            mailbox.send(Event::Import(id, arrival));
         };
         let started = std::thread::Builder::new().name("kv-import".into()).stack_size(256 * 1024).spawn(ask);
         if let Err(error) = started {
-            self.fail_import(&format!("no thread for it can be started: {error}"));
+            self.fail_import(id, &format!("no thread for it can be started: {error}"));
         }
     }
 
     /// Handles the source's answer.
-    pub(in crate::server) fn on_import(&mut self, generation: u64, arrival: Arrival) {
-        if self.shard.moves.import.as_ref().is_none_or(|import| import.generation != generation) {
+    pub(in crate::server) fn on_import(&mut self, id: u64, arrival: Arrival) {
+        if self.import_mut(id).is_none_or(|import| !matches!(import.stage, Stage::Connecting)) {
             return;
         }
         let (stream, leftover) = match arrival {
             Ok(arrival) => arrival,
-            Err(error) => return self.fail_import(&error.to_string()),
+            Err(error) => return self.fail_import(id, &error.to_string()),
         };
         let peer = stream.peer_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
         let ready = stream.set_nonblocking(true).is_ok();
         let key = self.add_client(Socket::plain(mio::net::TcpStream::from_std(stream)), peer, User::Replica);
-        let Some(key) = key.filter(|_| ready) else { return self.fail_import("its socket cannot be used") };
+        let Some(key) = key.filter(|_| ready) else {
+            return self.fail_import(id, "its socket cannot be used");
+        };
         if let Some(client) = self.clients.get_mut(key) {
             client.kind = Kind::Import;
             client.input = leftover;
         }
-        if let Some(import) = &mut self.shard.moves.import {
+        if let Some(import) = self.import_mut(id) {
             import.stage = Stage::Streaming(key);
         }
     }
 
     /// Applies a command of the source. Returns false if the command has to wait, and must run again later.
     pub(in crate::server) fn apply_import(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
-        let streaming = |import: &Import| matches!(import.stage, Stage::Streaming(of) if of == key);
-        if !self.shard.moves.import.as_ref().is_some_and(streaming) {
+        let Some(id) = self.import_fed_by(key) else {
             self.clients.doom(key);
             return true;
-        }
+        };
         if !self.takes_import() {
             if let Some(client) = self.clients.get_mut(key) {
                 client.blocked = Some(Blocked::Pause);
@@ -238,13 +275,16 @@ impl Server {
         }
         let words = Args::new(args);
         if words.len() == 0 || words.is(0, "ping") {
+            if let Some(import) = self.import_mut(id) {
+                import.copied |= words.is(1, COPIED);
+            }
             return true;
         }
         if words.is(0, "kv") && words.is(1, "mark") {
-            let id = String::from_utf8_lossy(words.at(2)).into_owned();
+            let mark = String::from_utf8_lossy(words.at(2)).into_owned();
             let offset = self.log.offset();
-            if let Some(import) = &mut self.shard.moves.import {
-                import.complete = Some(Completion { id, offset });
+            if let Some(import) = self.import_mut(id) {
+                import.complete = Some(Completion { id: mark, offset });
             }
             return true;
         }
@@ -265,13 +305,13 @@ impl Server {
         if self.tunables.maxmemory > 0 {
             self.make_room();
             if self.out_of_memory() {
-                self.fail_import("OOM: there is no memory for it (maxmemory)");
+                self.fail_import(id, "OOM: there is no memory for it (maxmemory)");
                 return true;
             }
         }
         match self.execute_silently(0, words) {
             Ok(()) => self.replicate_as_it_came(0, args, bytes),
-            Err(error) => self.fail_import(&error),
+            Err(error) => self.fail_import(id, &error),
         }
         true
     }
@@ -310,15 +350,15 @@ impl Server {
         self.may_originate() && !self.clients.feeds().any(|(_, feed)| feed.online() && lags(feed.acked))
     }
 
-    /// Ends the import with an error. If all data has arrived, it is kept until the import is begun again or cancelled.
-    pub(super) fn fail_import(&mut self, why: &str) {
+    /// Ends an import with an error. If all data has arrived, it is kept until the import is begun again or cancelled.
+    pub(super) fn fail_import(&mut self, id: u64, why: &str) {
         let now = self.clock.instant;
-        let mut failed = false;
-        let Some(import) = &mut self.shard.moves.import else { return };
+        let Some(import) = self.shard.moves.imports.iter_mut().find(|import| import.id == id) else { return };
         if import.error.is_none() {
             warning!("The import of the slots {} from {} failed: {why}", import.slots, import.from);
             import.error = Some((why.to_owned(), now));
-            failed = true;
+            let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
+            self.shard.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
         }
         if why.contains("flushed") {
             import.complete = None;
@@ -326,49 +366,60 @@ impl Server {
         if let Stage::Streaming(key) = std::mem::replace(&mut import.stage, Stage::Over) {
             self.clients.doom(key);
         }
-        if failed {
-            self.note_failed(Part::Import, why);
-        }
     }
 
-    /// Handles the end of the source's connection.
+    /// Handles the end of a source's connection.
     pub(in crate::server) fn on_import_closed(&mut self, key: ClientKey) {
-        let streaming = |import: &Import| matches!(import.stage, Stage::Streaming(of) if of == key);
-        if self.shard.moves.import.as_ref().is_some_and(streaming) {
-            self.fail_import("Connection lost to source");
+        if let Some(id) = self.import_fed_by(key) {
+            // The source may hear of this node's successor before this node does.
+            let is_replaced = self.routing.roster().is_some() && self.replication.link().is_some();
+            self.fail_import(id, if is_replaced { FAILOVER } else { "Connection lost to source" });
         }
     }
 
-    /// Cancels the import. Its data is deleted.
-    pub(super) fn drop_import(&mut self) {
-        self.fail_import("it is given up");
-        if let Some(import) = self.shard.moves.import.take() {
+    fn remove_import(&mut self, id: u64) -> Option<Import> {
+        let index = self.shard.moves.imports.iter().position(|import| import.id == id)?;
+        let import = self.shard.moves.imports.remove(index);
+        self.hide_passing_keys();
+        Some(import)
+    }
+
+    /// Cancels an import. Its data is deleted.
+    pub(super) fn drop_import(&mut self, id: u64) {
+        self.fail_import(id, "it is given up");
+        if let Some(import) = self.remove_import(id) {
             self.shard.moves.leftovers = std::mem::take(&mut self.shard.moves.leftovers).union(&import.slots);
         }
-        self.keyspace.stage(None);
     }
 
-    /// Ends the import, because the slots belong to this shard now.
-    pub(super) fn finish_import(&mut self) {
-        let Some(import) = self.shard.moves.import.take() else { return };
+    /// Cancels all imports.
+    pub(super) fn drop_imports(&mut self) {
+        self.import_ids().into_iter().for_each(|id| self.drop_import(id));
+    }
+
+    /// Ends an import, because the slots belong to this shard now.
+    pub(super) fn finish_import(&mut self, id: u64) {
+        let Some(import) = self.remove_import(id) else { return };
         notice!("The slots {} are this shard's now", import.slots);
-        self.note_done(Part::Import);
+        self.note_end(&import.name, State::Done, "");
         if let Stage::Streaming(key) = import.stage {
             self.clients.doom(key);
         }
-        self.keyspace.stage(None);
     }
 
     pub(super) fn tend_import(&mut self) {
-        let Some(Import { stage: Stage::Streaming(key), .. }) = &self.shard.moves.import else { return };
-        let key = *key;
-        let Some(client) = self.clients.get(key) else { return };
-        if client.blocked.is_some() {
-            if self.takes_import() {
-                self.unblock(key);
+        for id in self.import_ids() {
+            let Some(&mut Import { stage: Stage::Streaming(key), .. }) = self.import_mut(id) else {
+                continue;
+            };
+            let Some(client) = self.clients.get(key) else { continue };
+            if client.blocked.is_some() {
+                if self.takes_import() {
+                    self.unblock(key);
+                }
+            } else if self.clock.instant.saturating_duration_since(client.active) > SILENCE {
+                self.fail_import(id, "Timed out after too long with no interaction");
             }
-        } else if self.clock.instant.saturating_duration_since(client.active) > SILENCE {
-            self.fail_import("Timed out after too long with no interaction");
         }
     }
 }

@@ -5,8 +5,6 @@ use std::collections::VecDeque;
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
-use super::export::Export;
-use super::import::Import;
 use crate::server::Server;
 
 /// The part of this node in a move.
@@ -49,10 +47,18 @@ pub(crate) enum State {
     Copying,
     /// All keys were copied, and changes are passed on.
     Following,
+    /// The target has applied the first copy, and writes can be held.
+    Ready,
     /// Writes are held.
     Held,
+    /// The target may take the slots.
+    Granted,
     /// All data has arrived.
     Complete,
+    /// The master of this replica imports the slots.
+    Watched,
+    /// The import has failed, and its keys are being deleted.
+    Cleaning,
     Failed,
     Cancelled,
     Done,
@@ -68,17 +74,20 @@ impl Journal {
         self.0.push_front(record);
     }
 
-    /// Adds an export that has ended before it began. It stays behind the latest one, which may still run.
-    pub(super) fn add_ended(&mut self, record: Record) {
-        let runs = self.0.iter().rposition(|record| record.state == State::Connecting);
-        self.0.insert(runs.map_or(0, |index| index + 1), record);
+    /// The moves that are recorded with this state. Those of this node that run are `Connecting`.
+    pub(super) fn with(&mut self, state: State) -> impl Iterator<Item = &mut Record> {
+        self.0.iter_mut().filter(move |record| record.state == state)
     }
 
-    /// Records the end of the latest move in which this node has the given part. A failed move may still succeed later,
-    /// but a successful one stays successful.
-    pub(super) fn end(&mut self, part: Part, state: State, message: &str, now: u64) {
-        let last = self.0.iter_mut().find(|record| record.part == part);
-        if let Some(record) = last.filter(|record| record.state != State::Done) {
+    /// Removes the record of a move.
+    pub(super) fn remove(&mut self, name: &str) {
+        self.0.retain(|record| record.name != name);
+    }
+
+    /// Records the end of a move. A failed move may still succeed later, but a successful one stays successful.
+    pub(super) fn end(&mut self, name: &str, state: State, message: &str, now: u64) {
+        let record = self.0.iter_mut().find(|record| record.name == name);
+        if let Some(record) = record.filter(|record| record.state != State::Done) {
             (record.state, record.updated) = (state, now);
             message.clone_into(&mut record.message);
         }
@@ -117,14 +126,9 @@ impl Server {
         }
     }
 
-    /// Records that the latest move with this part has succeeded.
-    pub(super) fn note_done(&mut self, part: Part) {
-        self.shard.moves.journal.end(part, State::Done, "", self.clock.unix_ms / 1000);
-    }
-
-    /// Records that the latest move with this part has failed.
-    pub(super) fn note_failed(&mut self, part: Part, why: &str) {
-        self.shard.moves.journal.end(part, State::Failed, why, self.clock.unix_ms / 1000);
+    /// Records the end of a move.
+    pub(super) fn note_end(&mut self, name: &str, state: State, why: &str) {
+        self.shard.moves.journal.end(name, state, why, self.clock.unix_ms / 1000);
     }
 
     /// Forgets the oldest moves beyond `cluster-slot-migration-log-max-len`, but none that runs.
@@ -134,8 +138,9 @@ impl Server {
         if journal.len() > most {
             let mut ended = 0;
             journal.retain(|record| {
-                ended += usize::from(record.state != State::Connecting);
-                record.state == State::Connecting || ended <= most
+                let runs = matches!(record.state, State::Connecting | State::Watched);
+                ended += usize::from(!runs);
+                runs || ended <= most
             });
         }
     }
@@ -143,19 +148,16 @@ impl Server {
     /// The moves that clients can see, the latest first.
     pub(crate) fn told_moves(&self) -> Vec<Record> {
         let mut records: Vec<Record> = self.shard.moves.journal.0.iter().cloned().collect();
-        let (export, import) = (self.shard.moves.export.as_ref(), self.shard.moves.import.as_ref());
-        let pending = export.and_then(|export| self.clients.get(export.client()));
-        let states = [
-            (Part::Export, export.map(Export::state), pending.map_or(0, |client| client.pending())),
-            (Part::Import, import.map(Import::state), 0),
-        ];
-        for (part, state, pending) in states {
-            let last = records.iter_mut().find(|record| record.part == part);
-            let runs = |record: &&mut Record| {
-                !matches!(record.state, State::Done | State::Failed | State::Cancelled)
-            };
-            if let (Some(record), Some(state)) = (last.filter(runs), state) {
-                (record.state, record.pending) = (state, pending);
+        let moves = &self.shard.moves;
+        for record in records.iter_mut().filter(|record| record.state == State::Connecting) {
+            if let Some(export) = self.export_named(&record.name) {
+                record.state = export.state();
+                record.pending = self.clients.get(export.client()).map_or(0, |client| client.pending());
+            } else if let Some(import) = moves.imports.iter().find(|import| import.name() == record.name) {
+                record.state = import.state();
+            }
+            record.state = self.state_of_offer(&record.name, record.state);
+            if record.state != State::Connecting {
                 record.updated = self.clock.unix_ms / 1000;
             }
         }

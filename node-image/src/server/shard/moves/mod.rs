@@ -7,7 +7,8 @@
 //! The source sends one slot after the other. Changes to slots that were not sent yet need not be passed on. When the
 //! operator says so, the source holds writes to the slots, and sends a mark. A target that has the mark has all data.
 //!
-//! Without an operator the two masters take these steps themselves (`giving.rs`, `taking.rs`).
+//! With an operator a master has one export and one import at most. Without one the two masters take these steps
+//! themselves (`giving.rs`, `taking.rs`), and each may have several moves.
 
 mod entries;
 mod export;
@@ -18,6 +19,7 @@ mod pace;
 mod purge;
 mod streams;
 mod taking;
+mod watching;
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -29,6 +31,7 @@ use kv_core::progress::Moved;
 use kv_core::shard::{ShardConfig, Transfer};
 use kv_core::slot::{Slot, SlotSet};
 
+use crate::roster::Roster;
 use crate::server::{Refusal, Server};
 use export::{Export, Leaving};
 pub(crate) use import::Arrival;
@@ -41,6 +44,12 @@ const SLICE: Duration = Duration::from_micros(250);
 
 /// How long requests are held while a slot is moving between two masters. After that they are refused.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// How many moves a master without an operator gives at a time, and how many it takes.
+const MOST_RUNNING: usize = 8;
+
+/// The argument of the `PING` that follows the first copy of all keys.
+const COPIED: &str = "copied";
 
 /// The other side of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +81,10 @@ impl fmt::Display for Partner {
 /// All moves of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
-    export: Option<Export>,
-    import: Option<Import>,
+    exports: Vec<Export>,
+    /// The speed of all exports together.
+    pace: Option<pace::Pace>,
+    imports: Vec<Import>,
     leaving: Option<Leaving>,
     /// The last completed export.
     moved: Option<Moved>,
@@ -89,19 +100,29 @@ pub(crate) struct Moves {
     between_since: Option<Instant>,
     /// The moves that users have asked for, without an operator.
     orders: giving::Orders,
-    /// Since when an import without an operator has had all keys, and waits for replicas.
-    complete_since: Option<Instant>,
 }
 
 impl Server {
     /// Whether slots are being sent to another master.
     pub(in crate::server) fn is_exporting(&self) -> bool {
-        self.shard.moves.export.is_some()
+        !self.shard.moves.exports.is_empty()
     }
 
     /// Whether writes to a slot are held, because the rest of its data is on the way to another master.
     pub(in crate::server) fn holds_slot(&self, slot: Slot) -> bool {
-        self.shard.moves.export.as_ref().is_some_and(|export| export.holds(slot))
+        self.shard.moves.exports.iter().any(|export| export.holds(slot))
+    }
+
+    /// Until when writes to any slots are held.
+    pub(in crate::server) fn slots_held_until(&self) -> Option<Instant> {
+        self.shard.moves.exports.iter().filter_map(Export::held_until).max()
+    }
+
+    /// Hides the keys that are here only because of a move. They also neither expire nor are evicted.
+    pub(super) fn hide_passing_keys(&mut self) {
+        let passing = self.routing.roster().map(Roster::hidden).unwrap_or_default();
+        let all = self.shard.moves.imports.iter().map(Import::slots).fold(passing, SlotSet::union);
+        self.keyspace.stage(Some(all).filter(|all| !all.is_empty()));
     }
 
     /// Whether a request for a slot between two masters is held. Otherwise it has taken too long, and the request is
@@ -121,10 +142,8 @@ impl Server {
             // If this node only becomes master now, the old master has made these checks.
             return Ok(());
         }
-        let has_sent =
-            |given: &Transfer| self.shard.moves.export.as_ref().is_some_and(|one| one.has_sent(given));
-        let has_all =
-            |taken: &Transfer| self.shard.moves.import.as_ref().is_some_and(|one| one.has_all(taken));
+        let has_sent = |given: &Transfer| self.shard.moves.exports.iter().any(|one| one.has_sent(given));
+        let has_all = |taken: &Transfer| self.shard.moves.imports.iter().any(|one| one.has_all(taken));
         Ok(owners::check_transfers(present, config, has_sent, has_all)?)
     }
 
@@ -133,6 +152,7 @@ impl Server {
         if self.routing.roster().is_some() {
             self.step_giving();
             self.step_taking();
+            self.watch_imports();
             return self.note_between(self.routing.is_between());
         }
         let serves = self.routing.state() == NodeState::Master;
@@ -141,19 +161,19 @@ impl Server {
         let gave =
             |export: &Export| config.is_some_and(|config| config.given.iter().any(|g| export.is_of(g)));
         let export_ends =
-            self.shard.moves.export.as_ref().is_some_and(|export| !owns(export.slots()) && !gave(export));
-        let given = self.shard.moves.export.as_ref().is_some_and(gave);
-        let import_done = self.shard.moves.import.as_ref().is_some_and(|import| owns(import.slots()));
+            self.shard.moves.exports.iter().any(|export| !owns(export.slots()) && !gave(export));
+        let given = self.shard.moves.exports.iter().any(gave);
+        let import_done = self.shard.moves.imports.iter().find(|import| owns(import.slots())).map(Import::id);
         if given {
             self.note_given();
         }
         if export_ends {
-            self.drop_export("the slots are not this master's any more");
+            self.drop_exports("the slots are not this master's any more");
         }
-        if import_done {
-            self.finish_import();
-        } else if !serves && self.shard.moves.import.is_some() {
-            self.drop_import();
+        if let Some(id) = import_done {
+            self.finish_import(id);
+        } else if !serves {
+            self.drop_imports();
         }
         if !serves {
             // The next master begins with the state in its config.
@@ -183,9 +203,9 @@ impl Server {
         self.step_import();
         let purged = self.shard.moves.purging.is_some();
         self.step_purge();
-        let Moves { export, import, .. } = &self.shard.moves;
-        let awaits_step = export.as_ref().is_some_and(|export| export.state() == State::Following)
-            || import.as_ref().is_some_and(|import| import.state() == State::Complete);
+        let Moves { exports, imports, .. } = &self.shard.moves;
+        let awaits_step = exports.iter().any(|export| export.state() == State::Following)
+            || imports.iter().any(|import| matches!(import.state(), State::Ready | State::Complete));
         let is_clean = purged && self.shard.moves.purging.is_none();
         if (awaits_step || is_clean) && self.routing.roster().is_some() {
             self.settle_moves();
@@ -208,13 +228,13 @@ impl Server {
 
     /// Called before a command is added to the stream. Passes the change on if its slot is moving.
     pub(in crate::server) fn note_effect(&mut self, args: &[&[u8]]) {
-        if self.shard.moves.export.is_none() && self.shard.moves.import.is_none() {
+        if self.shard.moves.exports.is_empty() && self.shard.moves.imports.is_empty() {
             return;
         }
         let name = args.first().copied().unwrap_or_default();
         if [&b"flushall"[..], b"flushdb"].iter().any(|flush| name.eq_ignore_ascii_case(flush)) {
-            self.drop_export("Data was flushed");
-            self.fail_import("Data was flushed");
+            self.drop_exports("Data was flushed");
+            self.import_ids().into_iter().for_each(|id| self.fail_import(id, "Data was flushed"));
             return;
         }
         self.pass_effect(args);

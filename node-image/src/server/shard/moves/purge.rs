@@ -23,7 +23,7 @@ impl Server {
             return Some(roster.strays()).filter(|left| !left.is_empty() && self.may_originate());
         }
         let config = self.routing.config().filter(|_| self.may_originate())?;
-        let importing = self.shard.moves.import.as_ref().map(Import::slots);
+        let importing = self.shard.moves.imports.first().map(Import::slots);
         let left = owners::leftovers(config, &self.shard.moves.leftovers, importing);
         (!left.is_empty()).then_some(left)
     }

@@ -1,11 +1,11 @@
-//! The taker of slots in a cluster without an operator. It imports what other masters offer, one move at a time, and
+//! The taker of slots in a cluster without an operator. It imports what other masters offer, and
 //! claims the slots when they are given up. `roster/offers.rs` has the rules.
 
 use std::time::Duration;
 
 use kv_core::id::NodeId;
 
-use super::{Import, Part, Partner};
+use super::{Import, MOST_RUNNING, Part, Partner, State};
 use crate::persist::StateError;
 use crate::roster::{Answer, Offer, Taking};
 use crate::server::Server;
@@ -17,19 +17,36 @@ impl Server {
     /// Does what is due for the offers to this node.
     pub(super) fn step_taking(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
-        let revised = match (roster.taking().cloned(), roster.unanswered()) {
-            (Some(answer), _) => self.go_on_taking(&answer),
-            (None, Some((from, offer))) if self.may_originate() && !self.may_be_replaced() => {
-                self.accept_offer(from, offer.clone())
+        let open: Vec<Answer> = roster.taking().cloned().collect();
+        let imports = self.shard.moves.imports.iter();
+        // An import without an answer has outlasted CLUSTER RESET.
+        let orphans = imports.filter(|import| open.iter().all(|answer| answer.name != import.name()));
+        orphans.map(Import::id).collect::<Vec<_>>().into_iter().for_each(|id| self.drop_import(id));
+        for answer in &open {
+            if let Err(error) = self.go_on_taking(answer)
+                && let Some(id) = self.import_for(answer).map(Import::id)
+            {
+                self.fail_import(id, &error.to_string());
             }
-            (None, _) => {
-                self.drop_import(); // one that has outlasted CLUSTER RESET
-                Ok(())
-            }
-        };
-        if let Err(error) = revised {
-            self.fail_import(&error.to_string());
         }
+        while let Some((from, offer)) = self.next_offer() {
+            if let Err(error) = self.accept_offer(from, offer) {
+                crate::verbose!("{error}");
+                break;
+            }
+        }
+    }
+
+    fn import_for(&self, answer: &Answer) -> Option<&Import> {
+        self.shard.moves.imports.iter().find(|import| import.name() == answer.name)
+    }
+
+    /// An offer that this node can answer now, with its giver.
+    fn next_offer(&self) -> Option<(NodeId, Offer)> {
+        let roster = self.routing.roster().filter(|roster| roster.taking().count() < MOST_RUNNING)?;
+        let (from, offer) =
+            roster.unanswered().filter(|_| self.may_originate() && !self.may_be_replaced())?;
+        Some((from, offer.clone()))
     }
 
     fn accept_offer(&mut self, from: NodeId, Offer { name, slots, .. }: Offer) -> Result<(), StateError> {
@@ -41,12 +58,10 @@ impl Server {
         } else {
             Taking::Copying
         };
-        let answer = Answer { name: name.clone(), slots: slots.clone(), stage };
+        let answer = Answer { name: name.clone(), slots: slots.clone(), stage, lags: true };
         let accepts = answer.is_open();
         self.revise(|roster| roster.add_answer(answer))?;
         if accepts {
-            self.drop_import();
-            self.shard.moves.complete_since = None;
             self.note_begun(name.clone(), Part::Import, &slots, Some(from));
             self.receive_slots(Partner::Node(from), from, slots, name);
         }
@@ -55,13 +70,17 @@ impl Server {
 
     fn go_on_taking(&mut self, answer: &Answer) -> Result<(), StateError> {
         let Some(roster) = self.routing.roster() else { return Ok(()) };
-        let outcome = self.shard.moves.import.as_ref().map(Import::outcome);
-        let next = match (outcome, roster.verdict(answer)) {
+        let import = self.import_for(answer);
+        let (id, is_ready) = (import.map(Import::id), import.is_some_and(|it| it.state() == State::Ready));
+        let next = match (import.map(Import::outcome), roster.verdict(answer)) {
             (None, _) => Taking::Failed("the target has restarted".to_owned()),
             (Some(Err(why)), _) => Taking::Failed(why.to_owned()),
             (Some(Ok(_)), Some(verdict)) => verdict,
+            // The successor would not know of a later step.
+            _ if self.replication.failover().is_some() => return Ok(()),
+            (Some(Ok(None)), None) if is_ready && answer.lags => Taking::Copying,
             (Some(Ok(Some(offset))), None) if answer.stage == Taking::Copying => {
-                if !self.is_replicated(offset) {
+                if !id.is_some_and(|id| self.is_replicated(id, offset)) {
                     return Ok(());
                 }
                 // The giver will delete its copy, which has long been on its disk.
@@ -72,29 +91,34 @@ impl Server {
             }
             (Some(Ok(_)), None) => return Ok(()),
         };
-        self.revise(|roster| roster.answer(next.clone()))?;
-        match next {
-            Taking::Taken => self.finish_import(),
-            Taking::Failed(why) => {
-                self.fail_import(&why);
-                self.drop_import();
+        self.revise(|roster| roster.answer(&answer.name, next.clone()))?;
+        match (next, id) {
+            (Taking::Taken, Some(id)) => self.finish_import(id),
+            (Taking::Failed(why), id) => {
+                if let Some(id) = id {
+                    self.fail_import(id, &why);
+                    self.drop_import(id);
+                }
                 self.find_leftovers();
             }
-            Taking::Copying | Taking::Complete | Taking::Inherited => {}
+            _ => {}
         }
         Ok(())
     }
 
     /// Whether all replicas have the stream up to `offset`, or have had their time for it.
-    fn is_replicated(&mut self, offset: u64) -> bool {
+    fn is_replicated(&mut self, id: u64, offset: u64) -> bool {
         let now = self.clock.instant;
         if self.clients.feeds().all(|(_, feed)| !feed.online() || feed.acked >= offset) {
             return true;
         }
-        if self.shard.moves.complete_since.is_none() {
-            self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
+        let Some(import) = self.import_mut(id) else { return false };
+        if let Some(since) = import.complete_since {
+            return now.duration_since(since) >= REPLICAS;
         }
-        now.duration_since(*self.shard.moves.complete_since.get_or_insert(now)) >= REPLICAS
+        import.complete_since = Some(now);
+        self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
+        false
     }
 
     /// Removes the answers whose offers are gone, once no keys are left of them.

@@ -89,9 +89,9 @@ impl Routing {
         let Some(roster) = &self.roster else { return Route::Here };
         match roster.owner(slot) {
             None => Route::Elsewhere("CLUSTERDOWN Hash slot not served".into()),
-            Some(owner) if owner == roster.me() => match roster.given() {
-                Some(given) if given.contains(slot) => Route::Between,
-                _ => Route::Here,
+            Some(owner) if owner == roster.me() => match roster.given().any(|given| given.contains(slot)) {
+                true => Route::Between,
+                false => Route::Here,
             },
             Some(owner) if readonly && !writes && roster.own().master == Some(owner) => Route::Here,
             owner => self.moved(slot, owner, Side::Internal),

@@ -1,0 +1,164 @@
+//! How the marks of slots that are moved key by key (`CLUSTER SETSLOT`) outlast a change of master.
+//!
+//! A master shows its marks on its card. Its replicas copy them, so they redirect readers as it does, and a successor
+//! goes on with the move. A mark that names a replaced master passes to the successor.
+
+use std::collections::BTreeMap;
+
+use kv_core::id::NodeId;
+use kv_core::slot::{Slot, SlotSet};
+use serde::{Deserialize, Serialize};
+
+use super::{Card, Open, Roster};
+
+/// All slots of a master that have the same mark.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Opening {
+    /// The mark.
+    pub open: Open,
+    /// The slots that have it.
+    pub slots: SlotSet,
+}
+
+impl Card {
+    fn migrates(&self, slot: Slot, to: NodeId) -> bool {
+        self.opens.iter().any(|it| it.open == Open::Migrating(to) && it.slots.contains(slot))
+    }
+}
+
+impl Roster {
+    /// The master of this replica, or else this node.
+    #[must_use]
+    pub fn leader(&self) -> NodeId {
+        self.cards.get(&self.me).and_then(|own| own.master).unwrap_or(self.me)
+    }
+
+    /// Removes all marks.
+    pub fn close_all(&mut self) {
+        self.open.clear();
+    }
+
+    /// Brings the marks and this node's card up to date. Each change of the roster needs this afterwards.
+    pub fn settle_open(&mut self) {
+        let leader = self.leader();
+        let mut groups: BTreeMap<Open, SlotSet> = BTreeMap::new();
+        match self.cards.get(&leader).filter(|card| leader != self.me && card.master.is_none()) {
+            Some(master) => groups.extend(master.opens.iter().map(|it| (it.open, it.slots.clone()))),
+            None => self.all_open().for_each(|(slot, open)| groups.entry(open).or_default().insert(slot)),
+        }
+        let mut present: BTreeMap<Open, SlotSet> = BTreeMap::new();
+        for (open, slots) in groups {
+            let open = match open {
+                Open::Migrating(id) => Open::Migrating(self.successor(id)),
+                Open::Importing(id) => Open::Importing(self.successor(id)),
+            };
+            let all = present.entry(open).or_default();
+            *all = slots.union(all);
+        }
+        self.open =
+            present.iter().flat_map(|(open, slots)| slots.iter().map(move |slot| (slot, *open))).collect();
+        let shown = present.into_iter().filter(|_| leader == self.me);
+        let opens = shown.map(|(open, slots)| Opening { open, slots }).collect();
+        self.amend(|own| own.opens = opens);
+    }
+
+    /// The master that has taken the place of a node, or else that node.
+    fn successor(&self, id: NodeId) -> NodeId {
+        let Some(card) = self.cards.get(&id).filter(|_| !self.leads(id)) else { return id };
+        let shard = card.shard.unwrap_or(id);
+        let heirs =
+            self.cards.iter().filter(|(other, card)| card.shard == Some(shard) && self.leads(**other));
+        heirs.max_by_key(|(_, card)| card.epoch).map_or(id, |(heir, _)| *heir)
+    }
+
+    /// The slots that this master imports, with their sources.
+    fn imported(&self) -> impl Iterator<Item = (Slot, NodeId)> {
+        let leads = self.leader() == self.me;
+        self.all_open().filter_map(move |(slot, open)| match open {
+            Open::Importing(source) if leads && source != self.me => Some((slot, source)),
+            _ => None,
+        })
+    }
+
+    /// Merges the cards that the node `from` has sent, as [`Roster::merge`] does. This node then claims the slots that
+    /// it imports, and that their source has assigned to it by `SETSLOT NODE`. A slot that merely has no owner is not
+    /// claimed, because tools delete a slot and add it again.
+    pub fn hear(&mut self, from: NodeId, cards: &BTreeMap<NodeId, Card>, now_ms: u64) -> SlotSet {
+        let me = self.me;
+        let is_assigned = |(slot, source): &(Slot, NodeId)| {
+            let Some((known, told)) = self.cards.get(source).zip(cards.get(source)) else { return false };
+            let was_meant = known.migrates(*slot, me) && known.slots.contains(*slot);
+            let is_named = *source == from && cards.get(&me).is_some_and(|card| card.slots.contains(*slot));
+            (was_meant || is_named) && !told.slots.contains(*slot) && !told.migrates(*slot, me)
+        };
+        let assigned: Vec<(Slot, NodeId)> = self.imported().filter(is_assigned).collect();
+        let lost = self.merge(cards, now_ms);
+        let is_free = |(slot, source): &(Slot, NodeId)| {
+            self.leads(me) && self.leads(*source) && self.owner(*slot).is_none()
+        };
+        let claimed: SlotSet = assigned.into_iter().filter(is_free).map(|(slot, _)| slot).collect();
+        if !claimed.is_empty() {
+            claimed.iter().for_each(|slot| self.set_open(slot, None));
+            self.bump_epoch();
+            self.assign(&claimed, me);
+        }
+        self.settle_open();
+        lost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(index: usize) -> NodeId {
+        NodeId::from_bytes([index as u8 + 1; 20])
+    }
+
+    fn converge(nodes: &mut [Roster]) {
+        for from in (0..nodes.len()).cycle().take(4 * nodes.len()) {
+            nodes[from].settle_open();
+            let cards = nodes[from].cards.clone();
+            nodes.iter_mut().for_each(|node| _ = node.hear(id(from), &cards, 0));
+        }
+    }
+
+    /// Node 0 moves slot 7 to node 1. The nodes 2 and 3 are their replicas.
+    fn moving() -> Vec<Roster> {
+        let mut nodes: Vec<_> = (0..4).map(|index| Roster::new(id(index))).collect();
+        nodes[0].assign(&SlotSet::from_iter([7]), id(0));
+        (2..4).for_each(|index| nodes[index].amend(|own| own.master = Some(id(index - 2))));
+        nodes[0].set_open(7, Some(Open::Migrating(id(1))));
+        nodes[1].set_open(7, Some(Open::Importing(id(0))));
+        converge(&mut nodes);
+        nodes
+    }
+
+    #[test]
+    fn marks_reach_replicas_and_follow_successors_there_and_back() {
+        let mut nodes = moving();
+        for (successor, giver, taker) in [(2, 2, 1), (3, 2, 3), (0, 0, 3), (1, 0, 1)] {
+            nodes[successor].take_over();
+            converge(&mut nodes);
+            let marks = [Some(Open::Migrating(id(taker))), Some(Open::Importing(id(giver)))];
+            assert_eq!(nodes.iter().map(|node| node.open(7)).collect::<Vec<_>>(), marks.repeat(2));
+        }
+    }
+
+    #[test]
+    fn a_taker_claims_a_slot_that_is_assigned_to_it_but_none_that_is_deleted() {
+        let slots = SlotSet::from_iter([7]);
+        let mut nodes = moving();
+        nodes[0].unassign(&slots);
+        converge(&mut nodes);
+        assert_eq!(nodes[1].owner(7), None);
+
+        let mut nodes = moving();
+        nodes[0].set_open(7, None);
+        nodes[0].assign(&slots, id(1));
+        converge(&mut nodes);
+        assert!(nodes[1].own().slots.contains(7));
+        assert!(nodes.iter().all(|node| node.owner(7) == Some(id(1)) && !node.has_open()));
+    }
+}
