@@ -92,8 +92,9 @@ fn pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
         return Err(CommandError::Arity(String::from_utf8_lossy(args.at(0)).to_ascii_lowercase()));
     }
     if args.len() == 2 {
-        let items = take(ctx, args.at(1), end, 1)?.unwrap_or_default();
-        ctx.reply.bulk_or_nil(items.first().map(|item| &**item));
+        let item = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
+        ctx.effects.changed(usize::from(item.is_some()));
+        ctx.reply.bulk_or_nil(item.as_deref());
         return Ok(());
     }
     let count = positive(args, 2)?;

@@ -1,16 +1,16 @@
 //! One database: a table of entries per slot.
 
-use arrayvec::ArrayVec;
 use foldhash::quality::RandomState;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
-use super::page::{NewValue, Page};
+use super::page::NewValue;
+use super::pages::Pages;
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::value::{Kind, Str, Value, ValueRef};
-use super::{MOST_WARMED, WriteObserver};
+use super::{WriteObserver, prefetch};
 
 /// The slot and the hash of a key, which may not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +83,7 @@ impl Db {
         self.memory + self.hashes.memory()
     }
 
+    #[inline]
     pub(super) fn slot(&self, slot: Slot) -> Option<&SlotTable> {
         self.groups.get(usize::from(slot) / GROUP)?.as_ref()?.get(usize::from(slot) % GROUP)
     }
@@ -104,34 +105,18 @@ impl Db {
         Address { slot, hash: KeyHash::of(&self.hasher, key) }
     }
 
-    /// See [`super::Keyspace::warm`]. Each pass needs the memory that the pass before it loaded. Within a pass the
-    /// loads are independent, so the processor runs many of them at once.
-    pub(super) fn warm(&self, addresses: impl Iterator<Item = Address>) {
-        let mut homes: ArrayVec<(&Page, u8), MOST_WARMED> = ArrayVec::new();
-        let mut last = None;
-        for address in addresses.take(MOST_WARMED).filter(|address| last.replace(*address) != Some(*address))
-        {
-            if let Some(home) = self.slot(address.slot).and_then(|table| table.home(address.hash)) {
-                homes.push(home);
-            }
+    /// Begins to load the table of a slot into the processor's caches.
+    #[inline]
+    pub(super) fn warm_slot(&self, slot: Slot) {
+        if let Some(table) = self.slot(slot) {
+            prefetch::whole(table);
         }
-        let mut seen = 0;
-        for (page, _) in &homes {
-            seen ^= page.warm_directory();
-        }
-        for (page, tag) in &homes {
-            seen ^= page.warm_entry(*tag);
-        }
-        let mut objects: ArrayVec<&Value, MOST_WARMED> = ArrayVec::new();
-        for (page, tag) in &homes {
-            if let Some(object) = page.likely_object(*tag) {
-                objects.push(object);
-            }
-        }
-        for object in objects {
-            seen ^= usize::from(object.warm());
-        }
-        std::hint::black_box(seen);
+    }
+
+    /// The pages among which a key is or would be, and its hash.
+    #[inline]
+    pub(super) fn pages(&self, address: Address) -> Option<(&Pages, KeyHash)> {
+        Some((self.slot(address.slot)?.entries(), address.hash))
     }
 
     #[inline]
@@ -144,9 +129,7 @@ impl Db {
     /// The place of a key, and when the key expires (0: never).
     #[inline]
     pub(super) fn place(&self, address: Address, key: &[u8]) -> Option<(Place, u64)> {
-        let table = self.slot(address.slot)?;
-        let place = table.find(address.hash, key)?;
-        Some((place, table.expire_at(place)))
+        self.slot(address.slot)?.entries().find_expiring(address.hash, key)
     }
 
     /// Changes the table of a slot, and updates the totals of the database.
@@ -229,7 +212,7 @@ impl Db {
                 == Some(Some(true))
     }
 
-    /// See [`Page::patch`].
+    /// See [`super::Page::patch`].
     pub(super) fn patch(
         &mut self,
         seen: Seen<'_>,

@@ -41,8 +41,10 @@ impl Keyspace {
         is_told: bool,
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<R, WrongType> {
-        let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place));
-        entry.and_then(|entry| T::of_ref(entry.value)).ok_or(WrongType)?;
+        self.db(at.db)
+            .and_then(|db| db.slot(address.slot)?.object(place))
+            .and_then(T::of)
+            .ok_or(WrongType)?;
         if is_told {
             self.watches.touch(at.db, key, Change::Written);
         }

@@ -1,9 +1,7 @@
 //! Look-ups for commands. They remove an expired key first, and record the use of the key.
 
-use kv_core::slot::key_slot;
-
-use super::value::{Kind, Str, ZSet};
-use super::{Address, At, Collection, EntryRef, Keyspace, MOST_WARMED, Place, Tracking, WrongType};
+use super::value::{Kind, Str};
+use super::{Address, At, Collection, EntryRef, Keyspace, Place, Tracking, WrongType};
 
 /// How many look-ups found a key, and how many did not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,39 +60,6 @@ impl Keyspace {
             self.note_use(at, address, place);
         }
         Some((address, place))
-    }
-
-    /// Loads members of sorted sets into the processor's caches, all at the same time. Each is given by its key and its
-    /// name. `in_order` is for commands that also need the place of a member in the order.
-    pub fn warm_members(&self, db: usize, members: &[(&[u8], &[u8])], in_order: bool) {
-        let Some(db) = self.db(db) else { return };
-        let mut last: Option<(&[u8], Option<&ZSet>)> = None;
-        let members = members.iter().filter_map(|(key, name)| {
-            let find = || ZSet::of_ref(db.find(db.address(key_slot(key), key), key)?.1.value);
-            let (_, set) =
-                *last.insert(last.filter(|(other, _)| other == key).unwrap_or_else(|| (*key, find())));
-            Some((set?, *name))
-        });
-        // Small sorted sets gain nothing, and to find each of them twice would cost time.
-        let mut members = members.peekable();
-        if members.peek().is_some_and(|(set, _)| set.is_large()) {
-            ZSet::warm(members, in_order);
-        }
-    }
-
-    /// Calls `visit` with each item in order. The memory of their keys is loaded into the caches for many at a time.
-    pub fn for_each_key<'k, T>(
-        &mut self,
-        db: usize,
-        items: &[T],
-        key: impl Fn(&T) -> &'k [u8],
-        mut visit: impl FnMut(&mut Self, &T),
-    ) {
-        for some in items.chunks(MOST_WARMED) {
-            self.warm(db, some.iter().map(&key));
-            some.iter().for_each(|item| visit(self, item));
-        }
-        self.forget();
     }
 
     /// Like [`Keyspace::peek_as`], but removes the key first if it has expired.

@@ -21,10 +21,12 @@ mod memo;
 mod observe;
 mod page;
 mod pages;
+mod prefetch;
 mod slots;
 mod table;
 mod tuning;
 pub mod value;
+mod warm;
 mod watch;
 
 #[cfg(test)]
@@ -51,6 +53,7 @@ use table::Place;
 pub use tuning::Tuning;
 pub use value::{Collection, ValueRef};
 use value::{Str, Value};
+pub use warm::Member;
 use watch::Watches;
 pub use watch::{Change, Ticket};
 
@@ -117,9 +120,6 @@ pub struct Keyspace {
     /// Number of the current snapshot. The observer has not seen pages with an older number.
     version: u32,
 }
-
-/// The most keys that are loaded into the caches at once.
-const MOST_WARMED: usize = 64;
 
 /// The address of a key: the remembered one if there is one.
 #[inline]
@@ -316,30 +316,6 @@ impl Keyspace {
             self.remove_expired(at.db, address, place, key);
         }
         None
-    }
-
-    /// Loads the memory where keys are, or would be, into the processor's caches, for all keys at the same time. Their
-    /// addresses are remembered until [`Keyspace::forget`] is called, which must happen before the bytes of `keys`
-    /// change.
-    pub fn warm<'k>(&mut self, db: usize, keys: impl Iterator<Item = &'k [u8]>) {
-        let Some(found) = self.dbs.get(db).and_then(Option::as_deref) else { return self.memo.forget() };
-        let address = |key| (key, found.address(key_slot(key), key));
-        self.memo.note(db, keys.take(MOST_WARMED).map(address));
-        self.warm_noted(db);
-    }
-
-    /// Looks at the memory behind the noted addresses. This is no part of [`Keyspace::warm`], because a generic function is
-    /// compiled in the crate that calls it, where the methods of the tables would not be inlined.
-    fn warm_noted(&self, db: usize) {
-        if let Some(db) = self.dbs.get(db).and_then(Option::as_deref) {
-            db.warm(self.memo.addresses());
-        }
-    }
-
-    /// Forgets the addresses that [`Keyspace::warm`] remembered.
-    #[inline]
-    pub fn forget(&mut self) {
-        self.memo.forget();
     }
 
     /// Sets the value of `key`. An old value is replaced, whatever its type.

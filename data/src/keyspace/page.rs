@@ -14,6 +14,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::entry::{EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
+use super::prefetch;
 use super::value::{Bloom, Str, Stream, Tap, Value, ValueRef};
 
 /// Entries of a group of the directory.
@@ -280,9 +281,9 @@ impl Page {
         groups.map(|group| group.first_chunk().map_or(0, |tags| u64::from_le_bytes(*tags)))
     }
 
-    /// The index of `key` among the entries. `tag` is never 0.
-    #[inline]
-    pub(super) fn find(&self, tag: u8, key: &[u8]) -> Option<usize> {
+    /// The index of `key` among the entries, and when it expires (0: never). `tag` is never 0.
+    #[inline(always)]
+    pub(super) fn find(&self, tag: u8, key: &[u8]) -> Option<(usize, u64)> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
         for (group, tags) in self.tags().enumerate() {
             let tags = tags ^ wanted;
@@ -292,17 +293,25 @@ impl Page {
             while matches != 0 {
                 let index = group * LANES + (matches.trailing_zeros() / 8) as usize;
                 matches &= matches - 1;
-                if index < self.len() && self.key(index) == Some(key) {
-                    return Some(index);
+                if index < self.len()
+                    && let Some((found, head)) = self.key_and_head(index)
+                    && is_same(found, key)
+                {
+                    return Some((index, head.meta.expire_at));
                 }
             }
         }
         None
     }
 
-    /// Loads the directory into the processor's caches.
-    pub(super) fn warm_directory(&self) -> usize {
-        self.group(0).map_or(0, |group| usize::from(group[0]))
+    /// Begins to load the directory and the head of the objects into the processor's caches.
+    #[inline]
+    pub(super) fn warm_directory(&self) {
+        let start = self.bytes.len().saturating_sub(self.len().div_ceil(LANES) * GROUP);
+        prefetch::whole(self.bytes.get(start..).unwrap_or_default());
+        if let Some(objects) = self.objects.as_deref() {
+            prefetch::whole(objects);
+        }
     }
 
     /// The first entry with this tag.
@@ -316,28 +325,44 @@ impl Page {
         })
     }
 
-    /// Loads the first entry with this tag into the processor's caches, with the cache line behind its beginning.
-    pub(super) fn warm_entry(&self, tag: u8) -> usize {
-        let tail = self.likely(tag).and_then(|index| self.tail(index)).unwrap_or_default();
-        let byte = |at: usize| tail.get(at).map_or(0, |byte| usize::from(*byte));
-        byte(0) ^ byte(64) ^ self.objects.as_ref().map_or(0, |objects| objects.vacant)
+    /// Begins to load the first entry with this tag, and returns its index.
+    #[inline]
+    pub(super) fn warm_entry(&self, tag: u8) -> Option<usize> {
+        /// Most keys with their short values fit into this many bytes.
+        const USUAL: usize = 128;
+        let index = self.likely(tag)?;
+        prefetch::start(self.tail(index)?, USUAL);
+        Some(index)
     }
 
-    /// The object of the first entry with this tag, if it has one.
+    /// Whether any value is or was stored beside the page.
     #[inline]
-    pub(super) fn likely_object(&self, tag: u8) -> Option<&Value> {
-        self.objects.as_ref()?;
-        self.value(self.likely(tag)?)
+    pub(super) fn has_objects(&self) -> bool {
+        self.objects.is_some()
     }
 
+    /// Begins to load the object of an entry, if it has one.
     #[inline]
+    pub(super) fn warm_object(&self, index: usize) {
+        let object = || self.objects.as_deref()?.list.get(self.head(index)?.object_index()?);
+        if let Some(object) = object() {
+            prefetch::whole(object);
+        }
+    }
+
     fn key(&self, index: usize) -> Option<&[u8]> {
+        self.key_and_head(index).map(|(key, _)| key)
+    }
+
+    #[inline(always)]
+    fn key_and_head(&self, index: usize) -> Option<(&[u8], Head)> {
         let tail = self.tail(index)?;
         let head = Head::read(tail)?;
-        if head.is_key_in_object() {
-            return self.object_key(&head);
-        }
-        tail.get(head.len()..head.len() + head.key_len())
+        let key = match head.is_key_in_object() {
+            true => self.object_key(&head)?,
+            false => tail.get(head.len()..head.len() + head.key_len())?,
+        };
+        Some((key, head))
     }
 
     fn object_key(&self, head: &Head) -> Option<&[u8]> {
@@ -620,6 +645,20 @@ impl Page {
         }
         Ok(())
     }
+}
+
+/// Whether two keys are equal. Keys of the usual lengths are compared by both ends, which saves a call.
+#[inline(always)]
+fn is_same(a: &[u8], b: &[u8]) -> bool {
+    fn ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+    }
+    a.len() == b.len()
+        && match a.len() {
+            16..=32 => ends::<16>(a, b),
+            8..16 => ends::<8>(a, b),
+            _ => a == b,
+        }
 }
 
 /// The size of the block for this number of bytes. At most a sixteenth is spare. The steps were measured with two

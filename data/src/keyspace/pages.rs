@@ -126,9 +126,15 @@ impl Pages {
 
     #[inline]
     pub(super) fn find(&self, hash: KeyHash, key: &[u8]) -> Option<Place> {
+        self.find_expiring(hash, key).map(|(place, _)| place)
+    }
+
+    /// The place of a key, and when the key expires (0: never).
+    #[inline(always)]
+    pub(super) fn find_expiring(&self, hash: KeyHash, key: &[u8]) -> Option<(Place, u64)> {
         let page = self.page_of(hash);
-        let index = self.list.get(page)?.find(hash.tag(), key)?;
-        Some(Place { page, index })
+        let (index, expire_at) = self.list.get(page)?.find(hash.tag(), key)?;
+        Some((Place { page, index }, expire_at))
     }
 
     /// The page of a key, and the key's tag there.

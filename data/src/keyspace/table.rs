@@ -113,10 +113,10 @@ impl SlotTable {
         self.pages.find(hash, key)
     }
 
-    /// The page of a key, and the key's tag there.
+    /// The hash table itself.
     #[inline]
-    pub(super) fn home(&self, hash: KeyHash) -> Option<(&Page, u8)> {
-        self.pages.home(hash)
+    pub(super) fn entries(&self) -> &Pages {
+        &self.pages
     }
 
     #[inline]

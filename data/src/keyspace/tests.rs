@@ -166,6 +166,27 @@ fn what_was_noted_of_keys_does_not_outlive_their_database() {
     }
 }
 
+#[test]
+fn any_number_of_members_of_any_keys_can_be_loaded_in_advance() {
+    let mut keyspace = Keyspace::new(1);
+    let names: Vec<_> = (0..600).map(|number| format!("name {number}").into_bytes()).collect();
+    for name in &names {
+        keyspace.upsert(AT, b"hash", |hash: &mut Hash| hash.set(name, &[0; 600])).unwrap();
+        keyspace.upsert(AT, b"set", |set: &mut Set| set.insert(name)).unwrap();
+        keyspace.upsert(AT, b"sorted", |set: &mut value::ZSet| set.set(name, 1.0)).unwrap();
+    }
+    keyspace.upsert(AT, b"small", |set: &mut Set| set.insert(b"m")).unwrap();
+    keyspace.set_str(AT, b"string", b"v", Expire::Never);
+    let keys: [&[u8]; 6] = [b"hash", b"set", b"sorted", b"small", b"string", b"missing"];
+    assert_eq!(keys.map(|key| keyspace.has_many_members(0, key)), [true, true, true, false, false, false]);
+    let before = keyspace.lookups();
+    for keys in keys.chunks(1).chain([&keys[..]]) {
+        let members = names.iter().zip(keys.iter().cycle()).map(|(name, key)| Member { key, name });
+        keyspace.warm_members(0, &members.collect::<Vec<_>>(), true);
+    }
+    assert_eq!(keyspace.lookups(), before, "a guess is no hit and no miss");
+}
+
 #[derive(Clone, Default)]
 struct Seen(Arc<Mutex<Vec<(usize, Slot, usize)>>>);
 

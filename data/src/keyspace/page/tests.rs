@@ -8,10 +8,16 @@ fn tag(key: &[u8]) -> u8 {
     key.last().map_or(1, |byte| byte % 5 + 1)
 }
 
+fn index_of(page: &Page, key: &[u8]) -> Option<usize> {
+    let (index, expire_at) = page.find(tag(key), key)?;
+    assert_eq!(expire_at, page.entry(index).unwrap().expire_at);
+    Some(index)
+}
+
 fn put(page: &mut Page, key: &[u8], value: &[u8], expire_at: u64) {
     let expire_at = Meta::expiring(expire_at);
     let value = NewValue::string(value);
-    let found = page.find(tag(key), key);
+    let found = index_of(page, key);
     if found.is_some_and(|index| page.overwrite(index, key, &value, expire_at).unwrap()) {
         return;
     }
@@ -70,20 +76,20 @@ proptest! {
                     model.insert(key(name), (value, expire_at));
                 }
                 Step::Remove(name) => {
-                    let found = page.find(tag(&key(name)), &key(name));
+                    let found = index_of(&page, &key(name));
                     prop_assert_eq!(found.is_some(), model.remove(&key(name)).is_some());
                     if let Some(index) = found {
                         page.remove(index);
                     }
                 }
                 Step::Expire(name, expire_at) => {
-                    if let Some(index) = page.find(tag(&key(name)), &key(name)) {
+                    if let Some(index) = index_of(&page, &key(name)) {
                         page.set_expire(index, expire_at).unwrap();
                         model.get_mut(&key(name)).unwrap().1 = expire_at;
                     }
                 }
                 Step::Patch(name, offset, len) => {
-                    if let Some(index) = page.find(tag(&key(name)), &key(name)) {
+                    if let Some(index) = index_of(&page, &key(name)) {
                         let (value, _) = model.get_mut(&key(name)).unwrap();
                         let fits = key(name).len() <= KEY_MAX && value.len().max(offset + len) <= STRING_MAX;
                         prop_assert_eq!(page.patch(index, offset, &vec![number as u8; len]), fits);
@@ -120,7 +126,7 @@ fn a_page_has_a_largest_size() {
     }
     assert_eq!(page.len(), count as usize);
     assert!((120..=130).contains(&count), "{count}");
-    assert!((0..count).all(|n| page.find(tag(&n.to_le_bytes()), &n.to_le_bytes()).is_some()));
+    assert!((0..count).all(|n| index_of(&page, &n.to_le_bytes()).is_some()));
 }
 
 #[test]
@@ -134,7 +140,7 @@ fn an_entry_that_cannot_grow_stays_as_it_is() {
     let grown = grown.count();
     assert!((120..=130).contains(&grown), "{grown}");
     for (index, key) in keys().enumerate() {
-        let entry = page.entry(page.find(tag(&key), &key).unwrap()).unwrap();
+        let entry = page.entry(index_of(&page, &key).unwrap()).unwrap();
         assert_eq!(entry.value.string().unwrap(), if index < grown { &[7; 500][..] } else { b"short" });
     }
 }
@@ -152,5 +158,19 @@ fn a_page_shrinks_with_its_values() {
 fn little_of_a_block_is_spare() {
     for (bytes, class) in [(0, 0), (1, 16), (16, 16), (17, 32), (129, 144), (2049, 2176), (65000, 65536)] {
         assert_eq!(size_class(bytes), class, "{bytes}");
+    }
+}
+
+#[test]
+fn keys_that_differ_in_any_one_byte_or_in_length_are_not_the_same() {
+    let bytes = [b'k'; 40];
+    for len in 0..bytes.len() {
+        let key = &bytes[..len];
+        assert!(is_same(key, key) && !is_same(key, &bytes[..=len]));
+        for at in 0..len {
+            let mut other = key.to_vec();
+            other[at] = b'x';
+            assert!(!is_same(key, &other), "byte {at} of {len}");
+        }
     }
 }

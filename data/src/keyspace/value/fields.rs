@@ -11,7 +11,7 @@ use crate::keyspace::pages::{KeyHash, Owner, Pages, Place};
 
 /// Fields with their values.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Fields {
+pub(in crate::keyspace) struct Fields {
     pages: Pages,
     /// The number of entries of each page, so that an entry can be found by its position.
     counts: Counts,
@@ -55,6 +55,12 @@ impl Fields {
     /// The number of fields.
     pub(super) fn len(&self) -> usize {
         self.pages.len()
+    }
+
+    /// The pages among which a field is or would be, and its hash.
+    #[inline]
+    pub(in crate::keyspace) fn pages_with(&self, field: &[u8]) -> (&Pages, KeyHash) {
+        (&self.pages, self.hasher.hash(field))
     }
 
     fn find(&self, field: &[u8]) -> Option<Place> {

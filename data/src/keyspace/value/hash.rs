@@ -34,6 +34,12 @@ impl Hash {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
     }
 
+    /// The table of a large one.
+    #[inline]
+    pub(super) fn fields(&self) -> Option<&Fields> {
+        if let Form::Table(fields) = &self.0 { Some(fields) } else { None }
+    }
+
     /// Number of fields.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -48,6 +48,10 @@ pub fn first(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
             let text = rest.get(..usize::from(head & 0x3f))?;
             Some((Packed::Text(text), text.len() + 2))
         }
+        [high @ 0xc0..=0xdf, low, _, ..] => {
+            let bits = i16::from(high & 0x1f) << 8 | i16::from(low);
+            Some((Packed::Number(i64::from((bits << 3) >> 3)), 3))
+        }
         _ => first_of_longer(bytes),
     }
 }
@@ -58,10 +62,6 @@ fn first_of_longer(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
     let text = |from: usize, len: usize| Some((Packed::Text(rest.get(from..)?.get(..len)?), from + len));
     let number = |number: i64, len: usize| Some((Packed::Number(number), len));
     let (element, more) = match first {
-        0xc0..=0xdf => {
-            let bits = i16::from(first & 0x1f) << 8 | i16::from(*rest.first()?);
-            number(i64::from((bits << 3) >> 3), 1)
-        }
         0xe0..=0xef => text(1, usize::from(first & 0x0f) << 8 | usize::from(*rest.first()?)),
         0xf0 => text(4, usize::try_from(u32::from_le_bytes(*rest.first_chunk()?)).ok()?),
         0xf1 => number(i16::from_le_bytes(*rest.first_chunk()?).into(), 2),

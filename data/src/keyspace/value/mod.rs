@@ -148,16 +148,19 @@ impl Value {
         Self::Str(Str::new(bytes))
     }
 
-    /// Loads the beginning of a collection into the processor's caches. Pass the result to `black_box`, or the loads are optimised away.
+    /// Begins to load a small collection, or the start of a string, into the processor's caches.
     #[inline]
-    pub(super) fn warm(&self) -> u8 {
-        let packed = match self {
-            Self::Hash(value) => value.packed(),
-            Self::Set(value) => value.packed(),
-            Self::ZSet(value) => value.packed(),
+    pub(super) fn warm(&self) {
+        /// The processor continues by itself when a command reads further.
+        const START: usize = 256;
+        let bytes = match self {
+            Self::Str(value) => Some(value.bytes()),
+            Self::Hash(value) => value.packed().map(packed::Packed::bytes),
+            Self::Set(value) => value.packed().map(packed::Packed::bytes),
+            Self::ZSet(value) => value.packed().map(packed::Packed::bytes),
             _ => None,
         };
-        packed.map_or_else(|| self.is_empty_collection().into(), packed::Packed::warm)
+        super::prefetch::start(bytes.unwrap_or_default(), START);
     }
 
     /// The name of the type, as `TYPE` returns it.

@@ -1,7 +1,7 @@
 //! Elements packed into one block, for small collections.
 //!
-//! The block begins with a count of two bytes, and the offset of the last group in two more, if that is known. Groups
-//! of two elements follow: a byte with the code of each element in its halves, then the bytes of both. Hashes and
+//! The block begins with a count of two bytes, and the offset of a group near the end in two more, if one is known.
+//! Groups of two elements follow: a byte with the code of each element in its halves, then the bytes of both. Hashes and
 //! sorted sets have one pair in each group. In lists and sets one of the two elements may be absent.
 
 use std::ops::Range;
@@ -66,11 +66,10 @@ impl<'a> Iterator for Groups<'a> {
 pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
-    /// Loads the first four cache lines into the processor's caches. Their addresses do not depend on each other.
+    /// The whole block.
     #[inline]
-    pub(super) fn warm(&self) -> u8 {
-        let last = self.0.len().saturating_sub(1);
-        [0, 64, 128, 192].into_iter().fold(0, |seen, at: usize| seen ^ self.0.get(at.min(last)).unwrap_or(&0))
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.0
     }
 
     /// Number of elements, or of pairs in a block of pairs.
@@ -216,7 +215,7 @@ impl Packed {
         self.search(element, false).map(|(group, second)| group.place(second))
     }
 
-    /// The offset of the last group, or 0 if it is not known. Most changes reset it.
+    /// The offset of the last group or of one shortly before it, or 0 if none is known. Most changes reset it.
     fn known_last(&self) -> usize {
         match *self.0 {
             [_, _, a, b, ..] => u16::from_le_bytes([a, b]).into(),
@@ -231,15 +230,7 @@ impl Packed {
     }
 
     fn last_group(&self) -> Option<Group<'_>> {
-        let block = &*self.0;
-        let mut last = self.known_last().max(HEADER);
-        let mut at = last;
-        while let Some(head) = block.get(at) {
-            last = at;
-            let middle = at + 1 + size_at(block, at + 1, head & 15);
-            at = middle + size_at(block, middle, head >> 4);
-        }
-        Groups { block, at: last }.next()
+        Groups { block: &self.0, at: self.starts(self.known_last().max(HEADER)).last()? }.next()
     }
 
     /// Adds an element at the end.
@@ -283,12 +274,33 @@ impl Packed {
         self.set_code(place, ABSENT);
         let alone = self.0.get(place.group) == Some(&(ABSENT | ABSENT << 4));
         let start = if alone { place.group } else { place.start };
-        let last = self.known_last();
+        let (known, was_last) = (self.known_last(), place.end == self.0.len());
         self.splice(start..place.end, &[]);
         self.count(-1);
-        if !alone && last == place.group {
-            self.note_last(last);
+        if known > place.group {
+            self.note_last(known - (place.end - start));
+        } else if known != 0 && known < self.0.len() {
+            self.note_last(known);
+        } else if was_last {
+            self.note_last(self.near_end());
         }
+    }
+
+    /// The offset of a group from which the next few removals at the end find the last one quickly.
+    fn near_end(&self) -> usize {
+        /// The group begins at least this many bytes before the end.
+        const BEFORE: usize = 128;
+        self.starts(HEADER).take_while(|start| start + BEFORE <= self.0.len()).last().unwrap_or(HEADER)
+    }
+
+    /// The offsets of the groups, from the one at `from` on.
+    fn starts(&self, from: usize) -> impl Iterator<Item = usize> {
+        let (block, mut at) = (&*self.0, from);
+        std::iter::from_fn(move || {
+            let head = block.get(at)?;
+            let middle = at + 1 + size_at(block, at + 1, head & 15);
+            Some(std::mem::replace(&mut at, middle + size_at(block, middle, head >> 4)))
+        })
     }
 
     /// Removes all elements outside a range of positions.
@@ -339,8 +351,22 @@ impl Packed {
 
     /// Replaces a range of the block by other bytes.
     fn splice(&mut self, range: Range<usize>, pieces: &[&[u8]]) {
-        let mut block = std::mem::take(&mut self.0).into_vec();
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
+        if added != range.len() {
+            self.resize(range.clone(), added);
+        }
+        let mut target = self.0.get_mut(range.start..).unwrap_or_default();
+        for piece in pieces.iter().filter(|piece| !piece.is_empty()) {
+            let Some((place, rest)) = target.split_at_mut_checked(piece.len()) else { break };
+            place.copy_from_slice(piece);
+            target = rest;
+        }
+        self.note_last(0);
+    }
+
+    /// Gives a range of the block the length `added`. The bytes behind it move.
+    fn resize(&mut self, range: Range<usize>, added: usize) {
+        let mut block = std::mem::take(&mut self.0).into_vec();
         if block.is_empty() {
             block.reserve_exact(HEADER + added);
             block.resize(HEADER, 0);
@@ -351,13 +377,6 @@ impl Packed {
         block.resize(new.max(old), 0);
         block.copy_within(range.end..old, range.start + added);
         block.truncate(new);
-        let mut target = block.get_mut(range.start..).unwrap_or_default();
-        for piece in pieces {
-            let Some((place, rest)) = target.split_at_mut_checked(piece.len()) else { break };
-            place.copy_from_slice(piece);
-            target = rest;
-        }
         self.0 = block.into_boxed_slice();
-        self.note_last(0);
     }
 }

@@ -1,6 +1,5 @@
 //! The form of a large sorted set: a row of numbered members, an index of their names, and a tree of their scores.
 
-use std::hint::black_box;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
@@ -11,6 +10,7 @@ use super::name::Name;
 use super::part::{ScoresShown, Tap, Tapped};
 use super::table::{Place, Slot, Table};
 use super::tree::{self, NODE_MAX, Pair, Tree};
+use crate::keyspace::prefetch;
 
 /// Members in one piece of the row.
 const PIECE: usize = 256;
@@ -188,19 +188,15 @@ pub(super) struct Scored {
 pub(super) fn warm<'a>(members: impl Iterator<Item = (&'a Scored, &'a [u8])>, in_order: bool) {
     let cold = members.filter(|(set, _)| set.len() >= COLD_FROM).take(WARMED);
     let hashes: ArrayVec<_, WARMED> = cold.map(|(set, name)| (set, set.index.hash(name))).collect();
-    let slots: ArrayVec<_, WARMED> = hashes.iter().filter_map(|(set, hash)| set.index.home(*hash)).collect();
-    black_box(slots.iter().fold(0, |seen, handle| seen ^ handle.hash));
+    hashes.iter().filter_map(|(set, hash)| set.index.home(*hash)).for_each(prefetch::whole);
     let members = hashes.iter().filter_map(|(set, hash)| {
         let place = set.index.find(*hash, |handle| handle.hash == *hash)?;
         Some((set, set.members.get(set.index.get(place)?.id()?)?))
     });
-    let members: ArrayVec<_, WARMED> = members.collect();
-    black_box(members.iter().fold(0, |seen, (_, member)| seen ^ member.score.to_bits()));
-    black_box(members.iter().fold(0, |seen, (_, member)| seen ^ member.name.bytes().first().unwrap_or(&0)));
+    let members: ArrayVec<_, WARMED> = members.inspect(|(_, member)| prefetch::whole(*member)).collect();
+    members.iter().for_each(|(_, member)| prefetch::start(member.name.bytes(), 1));
     if in_order {
-        let leaves: ArrayVec<_, WARMED> =
-            members.iter().map(|(set, member)| set.tree.leaf(member.score)).collect();
-        leaves.into_iter().for_each(tree::warm);
+        tree::warm::<WARMED>(members.iter().map(|(set, member)| (&set.tree, member.score)));
     }
 }
 
@@ -288,8 +284,7 @@ impl Scored {
 
     /// Loads the members of these pairs into the processor's caches, all at the same time.
     fn warm_members(&self, pairs: &[Pair]) {
-        let score = |pair: &Pair| self.members.get(pair.id).map_or(0, |member| member.score.to_bits());
-        black_box(pairs.iter().fold(0, |seen, pair| seen ^ score(pair)));
+        pairs.iter().filter_map(|pair| self.members.get(pair.id)).for_each(prefetch::whole);
     }
 
     /// Replaces the number of a member in the index and in the tree.
@@ -331,10 +326,9 @@ impl Scored {
             tree.rank(|pair| is_shown(pair) || (pair.score() == *score && members.name(pair.id) == &**name))
         });
         let pairs: Vec<_> = tree.range(from..from + MEMBERS).collect();
-        // The names are scattered in memory. This reads one byte of each, so that the processor loads all of them at
-        // the same time.
-        let first = |pair: &Pair| members.name(pair.id).first().map_or(0, |byte| *byte);
-        black_box(pairs.iter().fold(0, |seen, pair| seen ^ first(pair)));
+        // The names are scattered in memory.
+        pairs.iter().filter_map(|pair| members.get(pair.id)).for_each(prefetch::whole);
+        pairs.iter().for_each(|pair| prefetch::start(members.name(pair.id), 1));
         shown.show(pairs.iter().map(|pair| (pair.score(), members.name(pair.id))));
         from < members.len()
     }
@@ -353,7 +347,8 @@ impl Scored {
     pub(super) fn locate(&self, name: &[u8]) -> Option<(usize, f64)> {
         let (_, id) = self.find(self.index.hash(name), name)?;
         let score = self.members.get(id)?.score;
-        Some((self.tree.rank(is_before(&self.members, score, name)), score))
+        let rank = self.tree.rank_of_first(Pair::new(score, id));
+        Some((rank.unwrap_or_else(|| self.tree.rank(is_before(&self.members, score, name))), score))
     }
 
     /// See [`super::ZSet::search`].
@@ -376,8 +371,8 @@ impl Scored {
         while let Some(pairs) = if reverse { slices.next_back() } else { slices.next() } {
             names.clear();
             names.extend(pairs.iter().map(|pair| self.members.name(pair.id)));
-            // Long names have blocks of their own. In this short loop the processor loads many at the same time.
-            black_box(names.iter().fold(0, |seen, name| seen ^ name.first().map_or(0, |byte| *byte)));
+            // Long names have blocks of their own.
+            names.iter().filter_map(|name| name.first()).for_each(prefetch::whole);
             let members = pairs.iter().zip(&names);
             let visit = |(pair, name): (&Pair, &&[u8])| show(pair.score(), name);
             if reverse { members.rev().for_each(visit) } else { members.for_each(visit) }

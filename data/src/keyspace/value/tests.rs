@@ -390,6 +390,37 @@ fn a_large_sorted_set_keeps_its_order_while_it_is_drained() {
 }
 
 #[test]
+fn ranks_are_right_in_a_tree_of_three_levels_with_single_and_shared_scores() {
+    const LEN: u32 = 5000;
+    let name = |rank: u32| format!("{rank:05}").into_bytes();
+    let score = |rank: u32| f64::from(if rank % 400 < 150 { rank - rank % 400 } else { rank });
+    let mut set = ZSet::default();
+    (0..LEN).map(|number| number * 7919 % LEN).for_each(|rank| _ = set.set(&name(rank), score(rank)));
+    for rank in 0..LEN {
+        assert_eq!(set.locate(&name(rank)), Some((rank as usize, score(rank))));
+    }
+}
+
+#[test]
+fn a_list_is_drained_from_both_ends_whatever_the_size_of_its_elements() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for longest in [4, 40, 400] {
+        let (mut list, mut model) = (List::default(), std::collections::VecDeque::new());
+        for step in 0..3000 {
+            match random.u8(..if step < 1000 { 8 } else { 4 }) {
+                0 => assert_eq!(list.pop(End::Left).map(Vec::from), model.pop_front()),
+                1 | 2 => assert_eq!(list.pop(End::Right).map(Vec::from), model.pop_back()),
+                _ => {
+                    let item = vec![random.alphabetic() as u8; random.usize(..longest)];
+                    list.push(End::Right, &item);
+                    model.push_back(item);
+                }
+            }
+        }
+    }
+}
+
+#[test]
 fn a_string_keeps_its_block_only_for_bytes_that_fill_it() {
     let mut text = Str::with_history(&[1; 1000], true);
     assert!(!text.refill(&[2; 1001]) && !text.refill(&[2; 900]));

@@ -5,7 +5,10 @@
 
 use std::ops::Range;
 
+use arrayvec::ArrayVec;
 use smallvec::SmallVec;
+
+use crate::keyspace::prefetch;
 
 /// The most pairs of a leaf, and the most children of an inner node.
 pub(super) const NODE_MAX: usize = 64;
@@ -65,17 +68,50 @@ fn add<T>(row: &mut Vec<T>, at: usize, new: T) {
     row.insert(at.min(row.len()), new);
 }
 
-/// Loads all cache lines of a leaf at the same time.
-pub(super) fn warm(pairs: &[Pair]) {
-    const IN_A_LINE: usize = 64 / size_of::<Pair>();
-    let firsts = pairs.chunks(IN_A_LINE).filter_map(<[Pair]>::first);
-    std::hint::black_box(firsts.fold(0, |seen, pair| seen ^ pair.id));
+/// Loads the ways to up to `N` scores into the processor's caches, each in its tree. All descend one level at a time.
+pub(super) fn warm<'a, const N: usize>(scores: impl Iterator<Item = (&'a Tree, f64)>) {
+    let mut nodes: ArrayVec<_, N> = scores.take(N).map(|(tree, score)| (&tree.root, score)).collect();
+    while !nodes.is_empty() {
+        let mut inners: ArrayVec<(&Inner, f64), N> = ArrayVec::new();
+        for (node, score) in nodes.drain(..) {
+            match node {
+                Node::Leaf(pairs) => prefetch::whole(pairs.as_slice()),
+                Node::Inner(inner) => {
+                    prefetch::whole::<Inner>(inner);
+                    inners.push((inner, score));
+                }
+            }
+        }
+        for same in inners.chunk_by(|a, b| std::ptr::eq(a.0, b.0)) {
+            same.first().into_iter().for_each(|(inner, _)| prefetch::whole(inner.lasts.as_slice()));
+        }
+        for (inner, score) in inners {
+            let at = below(&inner.lasts, score);
+            if let Some(node) = inner.nodes.get(at) {
+                prefetch::whole(node);
+                prefetch::whole(inner.counts.get(..=at).unwrap_or_default());
+                nodes.push((node, score));
+            }
+        }
+    }
 }
 
 /// How many pairs of a leaf `before` is true for. A binary search alone would wait for one cache line after the other.
 fn position(pairs: &[Pair], before: &impl Fn(Pair) -> bool) -> usize {
-    warm(pairs);
+    prefetch::whole(pairs);
     pairs.partition_point(|pair| before(*pair))
+}
+
+/// How many pairs have a lower score. In a binary search each of six comparisons waits for the one before it; here two
+/// rounds of independent comparisons find the right eight pairs, and the place among them.
+#[inline]
+fn below(pairs: &[Pair], score: f64) -> usize {
+    const STEP: usize = 8;
+    let (steps, _) = pairs.as_chunks::<STEP>();
+    let whole = STEP * steps.iter().map(|[.., last]| usize::from(last.score() < score)).sum::<usize>();
+    let count = |some: &[Pair]| some.iter().map(|pair| usize::from(pair.score() < score)).sum::<usize>();
+    let rest = pairs.get(whole..).unwrap_or_default();
+    whole + rest.first_chunk::<STEP>().map_or_else(|| count(rest), |some| count(some))
 }
 
 /// Slices of leaves, in order.
@@ -347,13 +383,22 @@ impl Tree {
         self.root.rank(&before)
     }
 
-    /// The first leaf that can have this score. The leaf itself is not read.
-    pub(super) fn leaf(&self, score: f64) -> &[Pair] {
-        let mut node = Some(&self.root);
-        while let Some(Node::Inner(inner)) = node {
-            node = inner.nodes.get(inner.child(&|pair| pair.score() < score));
+    /// The position of a pair, if no pair before it has the same score. This needs no names.
+    pub(super) fn rank_of_first(&self, pair: Pair) -> Option<usize> {
+        let (mut node, mut rank) = (&self.root, 0);
+        loop {
+            match node {
+                Node::Inner(inner) => {
+                    let at = below(&inner.lasts, pair.score());
+                    rank += inner.counts.get(..at)?.iter().sum::<u32>() as usize;
+                    node = inner.nodes.get(at)?;
+                }
+                Node::Leaf(pairs) => {
+                    let at = below(pairs, pair.score());
+                    return (pairs.get(at)?.id == pair.id).then_some(rank + at);
+                }
+            }
         }
-        if let Some(Node::Leaf(pairs)) = node { pairs } else { &[] }
     }
 
     /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false.

@@ -1,5 +1,6 @@
 //! A borrowed view of a value in the keyspace.
 
+use super::fields::Fields;
 use super::{Bloom, Hash, List, Set, Str, Stream, Value, ZSet};
 
 /// A value as it stands in the keyspace.
@@ -45,6 +46,16 @@ impl<'a> ValueRef<'a> {
     #[must_use]
     pub fn string(self) -> Option<&'a [u8]> {
         if let Self::Str { bytes, .. } = self { Some(bytes) } else { None }
+    }
+
+    /// The table of a large hash or set.
+    #[inline]
+    pub(in crate::keyspace) fn fields(self) -> Option<&'a Fields> {
+        match self {
+            Self::Hash(value) => value.fields(),
+            Self::Set(value) => value.fields(),
+            _ => None,
+        }
     }
 
     /// Number of elements of a collection.

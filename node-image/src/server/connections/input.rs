@@ -10,11 +10,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use smallvec::SmallVec;
-
-use crate::command::{Args, CommandSpec, Group, KeySpec};
+use super::lookahead::{self, Parsing, first_key};
+use crate::command::{Args, CommandSpec};
 use crate::names;
-use crate::resp::{ParseError, Parsed, Reply, Request};
+use crate::resp::{ParseError, Parsed, Reply};
 use crate::server::execution::busy::Behind;
 use crate::server::{Client, ClientKey, Excess, Server, User};
 
@@ -48,13 +47,6 @@ pub(super) const SLICE_CLIENTS: usize = 4;
 const SHORT: usize = 1024;
 /// How many requests are parsed before the first of them runs.
 const BATCH: usize = 64;
-
-/// A parsed request, with its command.
-#[derive(Default)]
-struct Parsing {
-    request: Request,
-    spec: Option<&'static CommandSpec>,
-}
 
 /// A batch of parsed requests. All clients use the same one, so that its memory is used again.
 #[derive(Default)]
@@ -446,7 +438,9 @@ impl Server {
         let used = 'all: loop {
             let (count, stop) = self.parse_batch(key, input, used, &mut batch);
             let requests = batch.requests.get_mut(..count).unwrap_or_default();
-            self.warm(key, input, requests);
+            if let Some(client) = self.clients.get(key) {
+                lookahead::warm(&mut self.keyspace, client.db, input, requests);
+            }
             for Parsing { request, spec } in requests {
                 if !self.goes_on(key) {
                     break 'all self.stop_at(key, used);
@@ -554,36 +548,6 @@ impl Server {
         (most, Stop::Full)
     }
 
-    /// Loads the memory that a batch of requests will need into the processor's caches.
-    fn warm(&mut self, key: ClientKey, input: &[u8], requests: &[Parsing]) {
-        let Some(client) = self.clients.get(key).filter(|_| requests.len() > 1) else { return };
-        let keys = requests.iter().filter_map(|Parsing { request, spec }| {
-            let KeySpec::Range { first, .. } = (*spec)?.keys else { return None };
-            input.get(request.args.get(first)?.clone())
-        });
-        self.keyspace.warm(client.db, keys);
-        let is_sorted = |parsing: &Parsing| parsing.spec.is_some_and(|spec| spec.group == Group::SortedSet);
-        if requests.first().is_some_and(is_sorted) || requests.last().is_some_and(is_sorted) {
-            self.warm_members(client.db, input, requests);
-        }
-    }
-
-    /// Like [`Server::warm`], for the members of sorted sets that the requests end with.
-    #[inline(never)]
-    fn warm_members(&self, db: usize, input: &[u8], requests: &[Parsing]) {
-        let mut in_order = false;
-        let members = requests.iter().filter_map(|Parsing { request, spec }| {
-            in_order |= match (*spec)?.name {
-                "zscore" => false,
-                "zadd" | "zincrby" | "zrem" | "zrank" | "zrevrank" => true,
-                _ => return None,
-            };
-            Some((input.get(request.args.get(1)?.clone())?, input.get(request.args.last()?.clone())?))
-        });
-        let members: SmallVec<[_; BATCH]> = members.collect();
-        self.keyspace.warm_members(db, &members, in_order);
-    }
-
     fn protocol_error(&mut self, key: ClientKey, text: &str) {
         if let Some(client) = self.clients.get_mut(key) {
             client.parser.restart(); // it stands in the middle of what is no request
@@ -597,22 +561,6 @@ impl Server {
         }
         self.clients.queue_write(key);
     }
-}
-
-/// The probable key of the first request in `input`. It is only used to load memory in advance.
-fn first_key(input: &[u8]) -> Option<&[u8]> {
-    let mut at = input.iter().position(|byte| *byte == b'\n')? + 1;
-    for last in [false, true] {
-        let line = input.get(at..)?.split(|byte| *byte == b'\r').next()?;
-        let len = std::str::from_utf8(line.strip_prefix(b"$")?).ok()?.parse::<u16>().ok()?;
-        at += line.len() + 2;
-        let argument = input.get(at..at + usize::from(len))?;
-        if last {
-            return Some(argument);
-        }
-        at += argument.len() + 2;
-    }
-    None
 }
 
 /// Reuses the memory of a list for an empty one with another lifetime.

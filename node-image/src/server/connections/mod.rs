@@ -8,6 +8,7 @@ pub(super) mod entrance;
 mod input;
 mod io;
 pub(super) mod io_threads;
+mod lookahead;
 pub(super) mod memory;
 mod passage;
 mod plain;

@@ -140,8 +140,7 @@ impl Stream {
     pub fn entries(&self, from: StreamId, to: StreamId) -> impl Iterator<Item = Entry<'_>> + Clone {
         let start = self.node_of(from);
         let nodes = (from <= to).then(|| self.0.nodes.range(start..=to)).into_iter().flatten();
-        let entries = nodes.flat_map(|(id, node)| node.entries(*id));
-        entries.skip_while(move |entry| entry.id < from).take_while(move |entry| entry.id <= to)
+        nodes.flat_map(move |(id, node)| node.entries_from(*id, from)).take_while(move |entry| entry.id <= to)
     }
 
     /// Like [`Stream::entries`], in reverse order.

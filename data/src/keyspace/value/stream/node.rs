@@ -264,6 +264,7 @@ impl Node {
         }
     }
 
+    #[inline(always)]
     fn entry_at<'a>(&'a self, id: StreamId, master: &Master<'a>, at: usize) -> Option<Entry<'a>> {
         let mut cursor = Cursor(self.bytes.get(at..)?);
         let flags = cursor.number().filter(|flags| flags & !(DELETED | SAME_FIELDS) == 0)?;
@@ -285,14 +286,48 @@ impl Node {
 
     /// The entries that were not deleted, in order. `id` is the ID of the block.
     pub(super) fn entries(&self, id: StreamId) -> impl Iterator<Item = Entry<'_>> + Clone {
+        self.entries_from(id, StreamId::MIN)
+    }
+
+    /// Like [`Node::entries`], without those before `from`.
+    pub(super) fn entries_from(
+        &self,
+        id: StreamId,
+        from: StreamId,
+    ) -> impl Iterator<Item = Entry<'_>> + Clone {
         let master = self.master();
-        let mut at = master.map_or(usize::MAX, |master| master.entries);
+        let mut at = master.map_or(usize::MAX, |master| self.seek(id, &master, from));
         let all = std::iter::from_fn(move || {
             let entry = self.entry_at(id, &master?, at)?;
             at = entry.end;
             Some(entry)
         });
         all.filter(|entry| !entry.is_deleted)
+    }
+
+    /// An offset between the entries before `from` and the others; deleted ones may be on either side. The search begins at
+    /// the end whose ID is nearer, since most readers ask for the newest entries.
+    fn seek(&self, id: StreamId, master: &Master<'_>, from: StreamId) -> usize {
+        if from <= id {
+            return master.entries;
+        }
+        let number = |id: StreamId| u128::from(id.ms) << u64::BITS | u128::from(id.seq);
+        if self.last(id).is_some_and(|last| number(from) > number(id).midpoint(number(last))) {
+            let mut end = self.bytes.len() - 1;
+            while let Some(entry) = self.start_of(end).and_then(|at| self.entry_at(id, master, at))
+                && (entry.is_deleted || entry.id >= from)
+            {
+                end = entry.at;
+            }
+            return end;
+        }
+        let mut at = master.entries;
+        while let Some(entry) = self.entry_at(id, master, at)
+            && (entry.is_deleted || entry.id < from)
+        {
+            at = entry.end;
+        }
+        at
     }
 
     /// Like [`Node::entries`], in reverse order.

@@ -198,6 +198,10 @@ proptest! {
             prop_assert_eq!(stream.marks().first.ms, list.first().copied().unwrap_or(0));
         }
         prop_assert_eq!(ids(&stream), &*list);
+        for from in 0..=last + 1 {
+            let first = stream.entries(id(from), StreamId::MAX).next().map(|entry| entry.id.ms);
+            prop_assert_eq!(first, list.iter().copied().find(|ms| *ms >= from));
+        }
         let back: Vec<_> = stream.entries_back(id(50), id(200)).map(|entry| entry.id.ms).collect();
         let expected: Vec<_> = list.iter().rev().copied().filter(|ms| (50..=200).contains(ms)).collect();
         prop_assert_eq!(back, expected);

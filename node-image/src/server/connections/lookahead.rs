@@ -1,0 +1,102 @@
+//! Guesses from a batch of requests which keys and members they will use, so that their memory is loaded in advance. A wrong
+//! guess only costs time.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use crate::command::{CommandSpec, Group, KeySpec};
+use crate::keyspace::{Keyspace, Member};
+use crate::resp::Request;
+
+/// A parsed request, with its command.
+#[derive(Default)]
+pub(super) struct Parsing {
+    pub(super) request: Request,
+    pub(super) spec: Option<&'static CommandSpec>,
+}
+
+impl Parsing {
+    #[inline]
+    fn argument<'a>(&self, input: &'a [u8], index: usize) -> Option<&'a [u8]> {
+        input.get(self.request.args.get(index)?.clone())
+    }
+
+    /// The first key.
+    #[inline]
+    fn key<'a>(&self, input: &'a [u8]) -> Option<&'a [u8]> {
+        match self.spec?.keys {
+            KeySpec::Range { first, .. } => self.argument(input, first),
+            KeySpec::Numbered { count_at, .. } => self.argument(input, count_at + 1),
+            _ => None,
+        }
+    }
+
+    /// Whether the command belongs to a group whose collections find their members by name.
+    fn may_name_members(&self) -> bool {
+        let group = self.spec.map(|spec| spec.group);
+        matches!(group, Some(Group::Hash | Group::Set | Group::SortedSet | Group::Geo))
+    }
+
+    /// The indices of one or two arguments that name members, and whether their order is needed.
+    #[inline]
+    fn members(&self) -> (Range<usize>, bool) {
+        let count = self.request.args.len();
+        let last = count.saturating_sub(1)..count;
+        match self.spec.map_or("", |spec| spec.name) {
+            "hget" | "hmget" | "hexists" | "hset" | "hsetnx" | "hincrby" | "hdel" => (2..3, false),
+            "sismember" | "smismember" | "sadd" | "srem" | "zscore" | "geopos" => (2..3, false),
+            "hexpire" | "hpexpire" | "httl" | "hpttl" | "hgetex" => (last, false),
+            "zadd" | "zincrby" | "geoadd" => (last, true),
+            "zrem" | "zrank" | "zrevrank" => (2..3, true),
+            "geodist" => (2..4, false),
+            _ => (0..0, false),
+        }
+    }
+}
+
+/// Loads the memory that the requests of one client will need into the processor's caches.
+pub(super) fn warm(keyspace: &mut Keyspace, db: usize, input: &[u8], requests: &[Parsing]) {
+    let [first, .., last] = requests else { return };
+    keyspace.warm(db, requests.iter().filter_map(|parsing| parsing.key(input)));
+    if first.may_name_members() || last.may_name_members() {
+        warm_members(keyspace, db, input, requests);
+    }
+}
+
+/// Does nothing if the first collection is small. The others are probably small, too, and to find each of them twice would
+/// only cost time.
+#[inline(never)]
+fn warm_members(keyspace: &Keyspace, db: usize, input: &[u8], requests: &[Parsing]) {
+    let first = requests.iter().find(|parsing| !parsing.members().0.is_empty());
+    if !first.and_then(|first| first.key(input)).is_some_and(|key| keyspace.has_many_members(db, key)) {
+        return;
+    }
+    let (mut members, mut any_in_order) = (SmallVec::<[Member<'_>; 64]>::new(), false);
+    for parsing in requests {
+        let (indices, in_order) = parsing.members();
+        any_in_order |= in_order;
+        for index in indices {
+            if let (Some(key), Some(name)) = (parsing.argument(input, 1), parsing.argument(input, index)) {
+                members.push(Member { key, name });
+            }
+        }
+    }
+    keyspace.warm_members(db, &members, any_in_order);
+}
+
+/// The probable key of the first request in `input`, which is not parsed yet.
+pub(super) fn first_key(input: &[u8]) -> Option<&[u8]> {
+    let mut at = input.iter().position(|byte| *byte == b'\n')? + 1;
+    for last in [false, true] {
+        let line = input.get(at..)?.split(|byte| *byte == b'\r').next()?;
+        let len = std::str::from_utf8(line.strip_prefix(b"$")?).ok()?.parse::<u16>().ok()?;
+        at += line.len() + 2;
+        let argument = input.get(at..at + usize::from(len))?;
+        if last {
+            return Some(argument);
+        }
+        at += argument.len() + 2;
+    }
+    None
+}
