@@ -169,6 +169,7 @@ fn script(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
         (b"flush", _) => return arity("flush"),
         (b"kill", 2) => server.kill_script(key, false)?,
         (b"kill", _) => return arity("kill"),
+        (b"debug", 3) if args.is(2, "no") => server.reply(key).ok(),
         (b"debug", _) => return Err(CommandError::text("ERR there is no debugger for scripts here")),
         (b"help", count) => help::reply(&mut server.reply(key), count, help::SCRIPT)?,
         _ => return Err(help::unknown(args)),

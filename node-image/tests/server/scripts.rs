@@ -277,3 +277,13 @@ fn time_stands_still_within_a_script_unless_it_waits() {
         for i = 1, 1000 do if redis.call('TIME')[2] ~= first then return 1 end end return 0";
     assert_eq!(node.run::<i64>(&["EVAL", waits, "0"]).unwrap(), 1);
 }
+
+#[test]
+fn the_debugger_can_only_be_switched_off() {
+    let node = Process::node(&[]);
+    assert_eq!(node.run::<String>(&["SCRIPT", "DEBUG", "no"]).unwrap(), "OK");
+    for mode in ["YES", "SYNC"] {
+        let error = node.run::<String>(&["SCRIPT", "DEBUG", mode]).unwrap_err();
+        assert!(error.to_string().contains("no debugger"), "{error}");
+    }
+}

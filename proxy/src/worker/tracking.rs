@@ -231,7 +231,7 @@ impl Serve<'_> {
             words.iter().for_each(|word| reply.bulk(word));
             match keys {
                 Some(keys) => list(reply, keys),
-                None => reply.nil_array(),
+                None => reply.nil(),
             }
         }));
     }

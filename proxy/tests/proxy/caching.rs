@@ -38,4 +38,7 @@ fn a_client_hears_of_its_keys_on_each_shard() {
     );
     cluster[1].client().expect(&format!("SET {b} 3"), "OK");
     assert_eq!(listener.next(), format!("[message __redis__:invalidate [{b}]]"));
+    cluster[1].client().expect("FLUSHALL", "OK");
+    let all = "*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n";
+    assert_eq!(listener.next_bytes(all.len()), all);
 }

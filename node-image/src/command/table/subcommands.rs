@@ -148,7 +148,7 @@ subcommands! {
     "pubsub|numsub" -2 [PUBSUB LOADING STALE PLAIN] "2.8.0", "Returns the number of subscribers of channels.";
     "pubsub|shardchannels" -2 [PUBSUB LOADING STALE PLAIN] "7.0.0", "Returns the shard channels that have subscribers.";
     "pubsub|shardnumsub" -2 [PUBSUB LOADING STALE PLAIN] "7.0.0", "Returns the number of subscribers of shard channels.";
-    "script|debug" 3 [PLAIN] "3.2.0", "Refuses to debug scripts.";
+    "script|debug" 3 [PLAIN] "3.2.0", "Accepts NO, and refuses to debug scripts.";
     "script|exists" -3 [STALE PLAIN] "2.6.0", "Returns which scripts are known.";
     "script|flush" -2 [STALE PLAIN] "2.6.0", "Forgets all scripts.";
     "script|help" 2 [LOADING STALE PLAIN] "5.0.0", "Lists the subcommands.";

@@ -41,6 +41,13 @@ impl Client {
         let _ = self.0.get_mut().write_all(bytes);
     }
 
+    /// The next bytes as they came.
+    pub fn next_bytes(&mut self, count: usize) -> String {
+        let mut bytes = vec![0; count];
+        self.0.read_exact(&mut bytes).unwrap();
+        String::from_utf8(bytes).unwrap()
+    }
+
     /// The next reply, or `closed`.
     pub fn next(&mut self) -> String {
         let mut line = Vec::new();
