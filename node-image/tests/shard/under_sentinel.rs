@@ -102,15 +102,20 @@ fn a_transaction_swaps_master_and_replica_unless_it_writes() {
     until("it has a copy", || master.info("slave0").contains("state=online"));
     assert_eq!(replica.info("replica_announced"), "0");
     let mut wire = Wire::connect(&master);
-    let mut transaction = |lines: [&str; 2]| {
+    let mut transaction = |lines: [&str; 2], next: &str| {
         assert_eq!(["MULTI", lines[0], lines[1]].map(|line| wire.run(line)), ["+OK", "+QUEUED", "+QUEUED"]);
-        wire.run("EXEC")
+        wire.send_bytes(format!("EXEC\r\n{next}").as_bytes());
+        wire.read()
     };
     let failover = format!("FAILOVER TO 127.0.0.1 {} TIMEOUT 30000", replica.port);
     assert!(
-        transaction([&failover, "SET k v"]).contains("FAILOVER is not allowed in a transaction that writes")
+        transaction([&failover, "SET k v"], "")
+            .contains("FAILOVER is not allowed in a transaction that writes")
     );
-    assert_eq!(transaction(["CLIENT PAUSE 30000 WRITE", &failover]), "*[+OK +OK]");
+    assert_eq!(transaction(["CLIENT PAUSE 30000 WRITE", &failover], "SET k v\r\n"), "*[+OK +OK]");
     until("they have swapped", || master.info("master_link_status") == "up");
+    assert!(wire.is_silent(), "the pause outlasts the swap");
+    let () = master.run(&["CLIENT", "UNPAUSE"]).unwrap();
+    assert!(wire.read().starts_with("-READONLY"));
     assert_eq!(replica.info("role"), "master");
 }

@@ -1,7 +1,7 @@
 //! What nodes without an operator do when one of them is lost.
 
 use crate::support::wire::Wire;
-use crate::support::{Process, Run, eventually, until};
+use crate::support::{Process, eventually, until};
 use crate::unmanaged::{id, owners, start};
 
 const QUICK: [&str; 4] = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];

@@ -190,7 +190,10 @@ impl Server {
         if self.replication.failover.take().is_some() {
             notice!("Failover completed.");
             self.release_waits();
-            self.retry_held();
+            // Sentinel pauses writes for its failover, and closes their clients afterwards. They must get no error first.
+            if !self.holds_writes() {
+                self.retry_held();
+            }
         }
     }
 
