@@ -1,8 +1,21 @@
 # What scripts/valkey-suite changes in the harness of Valkey's tests. No assertion is changed.
 
-# A failed test leaves no open request, transaction, pause or tracking to the next one: the test's client is connected anew.
+# The processes that tests have frozen, each with the name of its test.
+set ::frozen {}
+rename pause_process pause_unchanged
+proc pause_process {pid} {
+    dict set ::frozen $pid $::cur_test
+    pause_unchanged $pid
+}
+
+# A failed test leaves no frozen process, open request, transaction, pause or tracking to the next one: the test's client is
+# connected anew.
 proc recover {} {
+    dict for {pid test} $::frozen {
+        if {$test eq $::cur_test} {catch {resume_process $pid}}
+    }
     if {[catch {srv client} old]} return
+    if {![catch {process_is_paused [srv pid]} is_frozen] && $is_frozen} return
     if {[catch {valkey [srv host] [srv port] 0 $::tls} new]} return
     # Tests keep the name of the client in variables, so the name gets the new socket.
     regexp {\d+$} $old id

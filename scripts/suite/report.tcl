@@ -199,8 +199,13 @@ proc tables {results docs} {
     set ::reasons [rows reasons.tsv]
     set figures [figures $results]
     set cluster [dict filter $figures key unit/cluster/*]
-    set text [file_table [dict remove $figures {*}[dict keys $cluster]]]
+    set sentinel [dict filter $figures key sentinel/*]
+    set text [file_table [dict remove $figures {*}[dict keys $cluster] {*}[dict keys $sentinel]]]
     if {[dict size $cluster]} {append text "\nThe tests of clusters are counted apart:\n\n" [file_table $cluster]}
+    if {[dict size $sentinel]} {
+        append text "\nSo are Sentinel's tests. The Sentinels in them are Valkey's, and only the servers that they watch are `kv-node`:\n\n"
+        append text [file_table $sentinel]
+    }
     append text "\nWhy tests fail:\n\n" [reason_table $figures]
     puts -nonewline $text
     if {$docs eq ""} return
