@@ -210,3 +210,11 @@ fn a_snapshot_is_added_to_the_present_data_whole_or_not_at_all() {
         MGET both only-saved only-present -> *["saved" "1" $-1]"#;
     expect(&Process::node(&["--enable-debug-command", "yes"]), script);
 }
+
+#[test]
+fn a_snapshot_that_makes_way_for_the_first_append_only_file_is_made_afterwards() {
+    let node = Process::node(&[]);
+    let replies = together(&node, &["SET k v", "BGSAVE", "CONFIG SET appendonly yes"]);
+    assert_eq!(replies, ["+OK", "+Background saving started", "+OK"]);
+    until("both are written", || node.info("rdb_saves") == "1" && node.info("aof_rewrites") == "1");
+}

@@ -272,6 +272,14 @@ impl Server {
             .then_some("Scheduled background saving cancelled")
     }
 
+    /// Makes way for other work that must observe the keyspace now. A snapshot that does so begins again afterwards.
+    pub(in crate::server) fn postpone_bgsave(&mut self) {
+        if self.storage.persistence.walking() {
+            self.cancel_bgsave();
+            (self.storage.persistence.scheduled, self.storage.persistence.save_failed_at) = (true, None);
+        }
+    }
+
     /// Takes the running snapshot, so that the caller can cancel it.
     pub(in crate::server) fn take_bgsave(&mut self) -> Option<BackgroundSave> {
         let job = self.storage.persistence.save.take()?;

@@ -442,6 +442,7 @@ impl Server {
             job.sinks.iter().for_each(|&key| self.clients.doom(key));
         }
         self.abort_sync_job();
+        self.postpone_bgsave();
         self.log.file.give_up_rewrite(&mut self.keyspace);
         let (location, policy) = (self.log.file.location.clone(), self.log.file.policy);
         let (aux, base_options) = (self.snapshot_aux(), self.base_options());
