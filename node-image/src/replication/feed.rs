@@ -155,6 +155,8 @@ impl Feed {
             | FeedState::Ahead { .. }
             | FeedState::WaitingForSnapshot { .. }
             | FeedState::Saving => "wait_bgsave",
+            // As in Valkey, this name lasts as long as a snapshot is being made, even if it is sent meanwhile.
+            FeedState::Snapshot if self.file.is_none() => "wait_bgsave",
             FeedState::Snapshot | FeedState::Loading => "send_bulk",
             FeedState::Online => "online",
         }
