@@ -3,7 +3,9 @@
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
 
 use kv_core::directive::Effect;
 use kv_node::command::complete_tables;
@@ -72,6 +74,7 @@ fn tell(text: &str) -> ExitCode {
 }
 
 fn run(config: config::Config) -> ExitCode {
+    let origin = std::env::current_dir();
     // Paths in the configuration are relative to this directory.
     if let Err(error) = std::env::set_current_dir(config.dir()) {
         return fail(&ConfigError::NoFolder { path: config.dir(), error });
@@ -94,9 +97,26 @@ fn run(config: config::Config) -> ExitCode {
         }
     };
     caller.tell_ready();
-    match server.run() {
-        Ok(()) => ExitCode::SUCCESS,
+    match server.run().map(|()| server.restarts_after()) {
+        Ok(None) => ExitCode::SUCCESS,
+        Ok(Some(delay)) => {
+            log::flush();
+            std::thread::sleep(delay);
+            let error = origin.map_or_else(|error| error, start_again);
+            fail(&io::Error::new(error.kind(), format!("The node cannot start again: {error}")))
+        }
         Err(error) => fail(&error),
+    }
+}
+
+/// Replaces this process by a new run of the program, with the same arguments and from the same directory. It returns
+/// only if that fails.
+fn start_again(origin: PathBuf) -> io::Error {
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_default();
+    match std::env::current_exe() {
+        Ok(program) => Command::new(program).arg0(name).args(args).current_dir(origin).exec(),
+        Err(error) => error,
     }
 }
 

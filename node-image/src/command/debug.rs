@@ -33,7 +33,9 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         ));
     }
     let name = args.at(1).to_ascii_lowercase();
-    if server.is_executing(key) && [&b"reload"[..], b"loadaof", b"change-repl-id"].contains(&&*name) {
+    if server.is_executing(key)
+        && [&b"reload"[..], b"restart", b"loadaof", b"change-repl-id"].contains(&&*name)
+    {
         return Err(CommandError::text("ERR Command not allowed inside a transaction"));
     }
     match name.as_slice() {
@@ -42,6 +44,12 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             std::thread::sleep(Duration::from_secs_f64(seconds)); // that nobody is served meanwhile is what it is for
         }
         b"reload" => reload(server, args)?,
+        b"restart" if args.len() <= 3 => {
+            let delay = if args.len() == 3 { u64::try_from(args.integer(2)?).unwrap_or(0) } else { 0 };
+            let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MOST_SECONDS));
+            let failed = |error| CommandError::text(format!("ERR failed to restart the server: {error}"));
+            return server.restart(key, delay).map_err(failed);
+        }
         b"loadaof" if args.len() == 2 => {
             server.reload_aof().map_err(|error| CommandError::text(format!("ERR {error}")))?;
         }

@@ -254,6 +254,8 @@ pub(super) const DEBUG: &[&str] = &[
     "    Save the RDB on disk and reload it back to memory; with NOSAVE, the RDB that",
     "    is there. NOFLUSH keeps the present data; with MERGE the RDB may replace keys",
     "    and libraries of the same name. Replicas and the AOF are not told.",
+    "RESTART [<milliseconds>]",
+    "    End as SHUTDOWN does, and after <milliseconds> start again with the same arguments.",
     "SET-ACTIVE-EXPIRE <0|1>",
     "    Setting it to 0 disables expiring keys in background when they are not",
     "    accessed (otherwise the Redis behavior). Setting it to 1 reenables back the",

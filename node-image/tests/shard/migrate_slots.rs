@@ -404,3 +404,30 @@ fn setslot_with_a_timeout_fails_if_a_replica_does_not_hear_of_it() {
     assert_eq!(wire.run(&format!("{line} TIMEOUT 0")), "+OK");
     assert!(Wire::connect(&replica).run("CLUSTER NODES").contains("[1->-"));
 }
+
+#[test]
+fn a_taker_that_restarts_in_place_keeps_no_key_of_the_move() {
+    let (giver, taker, count) = moving();
+    let before = taker.info("run_id");
+    let mut wire = Wire::connect(&taker);
+    wire.send(&["DEBUG", "RESTART"]);
+    assert!(wire.is_closed());
+    assert_eq!(outcome(&giver), "failed");
+    until("it is back", || taker.run::<String>(&["PING"]).is_ok());
+    assert_ne!(taker.info("run_id"), before);
+    assert_eq!(taker.info("process_id"), taker.pid().to_string());
+    assert_owns(&giver, &taker, count);
+}
+
+#[test]
+fn a_taker_with_a_password_gets_slots_of_a_giver_without_one() {
+    let (giver, taker) = pair(&DEBUG);
+    let (to, slot) = (id(&taker), slot());
+    let () = taker.run(&["CONFIG", "SET", "requirepass", "secret"]).unwrap();
+    for (password, state) in [("wrong", "failed"), ("secret", "success")] {
+        let () = giver.run(&["CONFIG", "SET", "masterauth", password]).unwrap();
+        prevent(&giver, "PAUSE", password == "wrong");
+        let () = giver.run(&["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &to]).unwrap();
+        assert_eq!(outcome(&giver), state, "{}", latest(&giver, "message"));
+    }
+}

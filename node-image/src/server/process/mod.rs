@@ -8,6 +8,7 @@ pub(super) mod start;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use kv_core::directive::Settings;
 
@@ -24,6 +25,8 @@ pub(crate) struct Process {
     _snapshot_locks: Vec<File>,
     /// `DEBUG PAUSE-CRON`: no periodic work is done.
     is_cron_paused: bool,
+    /// `DEBUG RESTART`: the program starts again, this long after its end.
+    restarts_after: Option<Duration>,
 }
 
 impl Process {
@@ -34,6 +37,7 @@ impl Process {
             first_snapshot,
             _snapshot_locks: Vec::new(),
             is_cron_paused: false,
+            restarts_after: None,
         }
     }
 }
@@ -61,6 +65,24 @@ impl Server {
     /// Keeps the result of [`Server::lock_snapshot`] in the place of the one before.
     pub(crate) fn keep_snapshot_lock(&mut self, locks: Vec<File>) {
         self.process._snapshot_locks = locks;
+    }
+
+    /// `DEBUG RESTART`: saves the data as `SHUTDOWN` does, and ends. The client gets no reply.
+    ///
+    /// # Errors
+    /// If the data cannot be saved. The node goes on then.
+    pub(crate) fn restart(&mut self, key: ClientKey, delay: Duration) -> Result<(), ending::EndError> {
+        self.save_at_the_end(None)?;
+        self.process.restarts_after = Some(delay);
+        self.await_end(key);
+        self.end_now();
+        Ok(())
+    }
+
+    /// After how long the program is to start again, once [`Server::run`] has returned. `None` if it is to end.
+    #[must_use]
+    pub fn restarts_after(&self) -> Option<Duration> {
+        self.process.restarts_after
     }
 
     /// Stops the periodic work, or lets it go on.

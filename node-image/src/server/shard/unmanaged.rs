@@ -123,7 +123,10 @@ impl Server {
     pub(in crate::server) fn login(&self) -> Option<Login> {
         let password = self.tunables.requirepass.as_bytes();
         let same_as_here = || Login { user: None, password: password.to_vec() };
-        Login::configured(&self.config.settings).or_else(|| (!password.is_empty()).then(same_as_here))
+        let login =
+            Login::configured(&self.config.settings).or_else(|| (!password.is_empty()).then(same_as_here))?;
+        // A node that has no password yet takes any, but only if the user is named.
+        Some(Login { user: login.user.or_else(|| Some(b"default".to_vec())), ..login })
     }
 
     /// Prepares the letter for the other nodes. Changes of this node's own card are sent at once, the rest with the
@@ -463,7 +466,7 @@ impl Server {
 }
 
 /// The address of a node.
-fn place_of(card: &Card) -> (String, u16) {
+pub(super) fn place_of(card: &Card) -> (String, u16) {
     let host = if card.ip.is_empty() { &card.hostname } else { &card.ip };
     (host.clone(), card.port)
 }

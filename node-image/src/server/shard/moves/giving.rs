@@ -157,8 +157,8 @@ impl Server {
         Ok(())
     }
 
-    /// Handles a letter that did not reach the node `to`. Moves to it that have not begun fail, if it has refused the
-    /// connection or the login.
+    /// Handles a letter that did not reach the node `to`. Moves to it fail if it has refused the connection or the
+    /// login, unless the slots are given up already.
     pub(in crate::server::shard) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError) {
         let why = match error {
             OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -170,7 +170,7 @@ impl Server {
             _ => return,
         };
         for running in &mut self.shard.moves.orders.running {
-            if running.offer.to == to && running.unasked.is_some() && running.broken.is_none() {
+            if running.offer.to == to && running.broken.is_none() {
                 running.broken = Some((why.clone(), self.clock.instant));
             }
         }
