@@ -95,8 +95,10 @@ pub(crate) const NO_SHUTDOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.
 
 fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let (mut save, mut force, mut now, mut safe, mut abort) = (None, false, false, false, false);
+    let mut fails_over = false;
     for index in 1..args.len() {
         match args.at(index).to_ascii_lowercase().as_slice() {
+            b"failover" => fails_over = true,
             b"save" => save = Some(true),
             b"nosave" => save = Some(false),
             b"now" => now = true,
@@ -114,13 +116,11 @@ fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         return Ok(());
     }
     crate::notice!("User requested shutdown...");
-    if safe && !force && leads_slots(server) {
-        crate::warning!(
-            "SHUTDOWN SAFE is refused, since this node is a master with slots: let a replica take over first."
-        );
+    if safe && !force && server.is_unsafe_to_end() {
         return Err(CommandError::text(NO_SHUTDOWN));
     }
-    if !now && !force && (server.is_ending() || server.leave(save)) {
+    let leaves = !now && !force && (server.is_ending() || server.leave(save));
+    if leaves || (fails_over && server.await_successor(save, force)) {
         server.await_end(key);
         return Ok(());
     }
@@ -137,13 +137,6 @@ fn shutdown(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     }
     server.end_now();
     Ok(())
-}
-
-/// Whether this node is the master of a shard that has slots.
-fn leads_slots(server: &Server) -> bool {
-    let routing = &server.routing;
-    let own = routing.shards().find(|config| config.member(routing.id()).is_some());
-    server.replication.link().is_none() && own.is_some_and(|config| !routing.shown(config.shard).is_empty())
 }
 
 fn save(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {

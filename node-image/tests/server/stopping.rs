@@ -236,3 +236,24 @@ fn a_leaving_master_without_replicas_does_not_wait_for_long() {
     a.wait_until_gone();
     assert!(a.log().contains("bye bye"));
 }
+
+#[test]
+fn without_an_operator_a_master_hands_over_before_it_ends_if_it_is_asked_to() {
+    let start = || Process::node(&["--cluster-enabled", "yes", "--shutdown-on-sigterm", "safe"]);
+    let (mut a, b) = (start(), start());
+    let () = a.run(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
+    let () = b.run(&["CLUSTER", "MEET", "127.0.0.1", &a.port_text()]).unwrap();
+    let id: String = a.run(&["CLUSTER", "MYID"]).unwrap();
+    until("the replica knows its master", || b.run::<()>(&["CLUSTER", "REPLICATE", &id]).is_ok());
+    until("the master feeds it", || {
+        a.run::<String>(&["INFO", "replication"]).unwrap().contains("state=online")
+    });
+    until("the master knows it", || a.run::<Vec<String>>(&["CLUSTER", "REPLICAS", &id]).unwrap().len() == 1);
+    a.signal(Signal::TERM);
+    until("the signal is refused", || a.log().contains("SHUTDOWN SAFE is refused"));
+    let mut client = Wire::connect(&a);
+    client.send_bytes(b"SET last 1\r\nSHUTDOWN NOSAVE FAILOVER\r\n");
+    assert_eq!(client.read(), "+OK");
+    a.wait_until_gone();
+    assert_eq!(b.run::<i64>(&["INCR", "last"]).unwrap(), 2);
+}

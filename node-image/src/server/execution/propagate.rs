@@ -150,6 +150,7 @@ impl Server {
         }
         if args.is(0, "replconf") && args.is(1, "getack") && args.len() > 2 {
             self.note_barrier(args.at(2));
+            self.heed_offer(args.at(2));
         }
         // The answer counts the question: who waits for a replica to have everything need not wait for the next one.
         if args.is(0, "replconf") && args.is(1, "getack") {

@@ -35,25 +35,58 @@ impl Server {
         let directive = if interrupt { "shutdown-on-sigint" } else { "shutdown-on-sigterm" };
         let says = |word: &str| self.config.settings.words(directive).iter().any(|said| said == word);
         let save = says("save").then_some(true).or(says("nosave").then_some(false));
-        let (now, force) = (says("now"), says("force"));
-        if !now && self.go_on(save, self.tunables.patience) {
+        let (now, force, safe, fails_over) = (says("now"), says("force"), says("safe"), says("failover"));
+        if safe && !force && !self.routing.is_managed() && self.is_unsafe_to_end() {
+            return crate::script::forget_signals();
+        }
+        if (!now && self.go_on(save, self.tunables.patience))
+            || (fails_over && self.await_successor(save, force))
+        {
             return;
         }
         notice!("Received {} scheduling shutdown...", if interrupt { "SIGINT" } else { "SIGTERM" });
-        match self.ending {
-            Ending::No if !now && self.may_drain() => {
-                if let Err(error) = self.drain(save)
-                    && !force
-                {
-                    self.stay(&error);
-                }
-            }
-            Ending::No if !self.routing.is_managed() => match self.save_at_the_end(save) {
-                Err(error) if !force => self.stay(&error),
-                _ => self.end_now(),
-            },
-            _ => self.ending = Ending::Now { save },
+        if self.ending == Ending::No && !self.routing.is_managed() {
+            self.end_unmanaged(save, now, force);
+        } else {
+            self.ending = Ending::Now { save };
         }
+    }
+
+    /// Saves the data of a node without an operator, and ends it: at once, or when its replicas have the whole stream.
+    fn end_unmanaged(&mut self, save: Option<bool>, now: bool, force: bool) {
+        let drains = !now && self.may_drain();
+        match if drains { self.drain(save) } else { self.save_at_the_end(save) } {
+            Err(error) if !force => self.stay(&error),
+            _ if drains => {}
+            _ => self.end_now(),
+        }
+    }
+
+    /// The option `SAFE`: whether this node is the master of a shard that has slots. The log then says so.
+    pub(crate) fn is_unsafe_to_end(&self) -> bool {
+        let routing = &self.routing;
+        let own = routing.shards().find(|config| config.member(routing.id()).is_some());
+        let leads = self.replication.link().is_none()
+            && own.is_some_and(|config| !routing.shown(config.shard).is_empty());
+        if leads {
+            warning!(
+                "SHUTDOWN SAFE is refused, since this node is a master with slots: let a replica take over first."
+            );
+        }
+        leads
+    }
+
+    /// The option `FAILOVER`: a master of a cluster without an operator waits until a replica has taken its place.
+    /// Returns whether such a wait has begun now.
+    pub(crate) fn await_successor(&mut self, save: Option<bool>, force: bool) -> bool {
+        let begins = self.ending == Ending::No && self.offer_place();
+        if begins {
+            let patience = Patience { linger: Duration::ZERO, ..self.tunables.patience };
+            let mut leave = Leave::new(self.clock.instant, Duty::Lead, patience);
+            leave.is_forced = force;
+            self.ending = Ending::Leaving { leave, save };
+        }
+        begins
     }
 
     /// Called when a client asks the process to end. A master waits until another node has taken over, if one can.
@@ -212,12 +245,21 @@ impl Server {
 
     /// Ends the process when nobody needs this node any more, or when the time is over.
     pub(in crate::server) fn leave_if_done(&mut self, mut leave: Leave, save: Option<bool>) {
-        let duty = self.duty();
+        let is_swapping = self.replication.link().is_none() || self.replication.failover().is_some();
+        let has_offered = self.routing.roster().is_some() && leave.duty() == Duty::Lead;
+        let duty = if has_offered && is_swapping { Duty::Lead } else { self.duty() };
         if duty == Duty::None && leave.duty() != duty {
             notice!("Relieved of the master role");
         }
         let over = leave.is_over(self.clock.instant, duty);
-        self.ending = if over { Ending::Now { save } } else { Ending::Leaving { leave, save } };
+        if !over {
+            self.ending = Ending::Leaving { leave, save };
+        } else if has_offered {
+            warning!("No replica has taken over in time");
+            self.end_unmanaged(save, false, leave.is_forced);
+        } else {
+            self.ending = Ending::Now { save };
+        }
     }
 
     /// Saves a snapshot before the process ends, if that was requested or if there are save points. Data that was

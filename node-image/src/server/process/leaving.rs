@@ -40,11 +40,13 @@ pub struct Leave {
     patience: Patience,
     /// The present duty, and since when.
     duty: (Duty, Instant),
+    /// Whether a node without an operator ends even if it cannot save.
+    pub(super) is_forced: bool,
 }
 
 impl Leave {
     pub(in crate::server) fn new(asked: Instant, duty: Duty, patience: Patience) -> Self {
-        Self { asked, patience, duty: (duty, asked) }
+        Self { asked, patience, duty: (duty, asked), is_forced: false }
     }
 
     /// The last known duty.

@@ -10,6 +10,7 @@ pub(super) mod moves;
 mod opinion;
 mod role;
 pub(super) mod routing;
+mod succession;
 mod unmanaged;
 mod vigil;
 
