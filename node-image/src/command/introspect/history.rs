@@ -13,7 +13,6 @@ pub(super) fn of(name: &str) -> Vec<(&'static str, &'static str)> {
 #[rustfmt::skip] // One row a change, so that the table can be read and sorted as one.
 const ROWS: &[(&str, &str, &str)] = &[
     ("2.0.0", "zrangebyscore", "New option: WITHSCORES."),
-    ("2.1.6", "zrevrangebyscore", "The bounds can be left out of the range."),
     ("2.4.0", "hdel lpush rpush sadd srem zadd zrem", "One call takes several elements."),
     ("2.6.0", "srandmember", "New argument: a count."),
     ("2.6.12", "set", "New options: EX, PX, NX and XX."),
