@@ -351,7 +351,7 @@ impl<'a> Query<'a> {
                 self.find(set, scores_within(polygon.bounds(), centre), reach)
             }
             (None, Some(Centre::Given(centre) | Centre::Member(Some(centre))), Some(shape)) => {
-                self.find(set, shape.scores(centre), |place| shape.reach(centre, place))
+                self.find(set, shape.scores(centre), shape.reach(centre))
             }
             _ => Vec::new(),
         }

@@ -42,20 +42,24 @@ impl Place {
         let bits = score as u64;
         let area =
             Cell { longitude: every_other(bits >> 1), latitude: every_other(bits), steps: STEPS }.area();
-        let middle =
-            |(least, greatest): Axis, axis: Axis| f64::midpoint(least, greatest).clamp(axis.0, axis.1);
+        let middle = |(least, greatest): Axis, axis: Axis| ((least + greatest) / 2.0).clamp(axis.0, axis.1);
         Self { longitude: middle(area.longitudes, LONGITUDES), latitude: middle(area.latitudes, LATITUDES) }
     }
 
     /// The distance to another place over the ground, in metres (haversine).
     pub(super) fn distance(self, other: Self) -> f64 {
+        self.distance_with(self.latitude.to_radians().cos(), other)
+    }
+
+    /// Like [`Place::distance`], for a caller that has the cosine of this place's latitude.
+    fn distance_with(self, cosine: f64, other: Self) -> f64 {
         let v = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if v == 0.0 {
             return self.way_north(other);
         }
         let (here, there) = (self.latitude.to_radians(), other.latitude.to_radians());
         let u = ((there - here) / 2.0).sin();
-        2.0 * EARTH_RADIUS * (u * u + here.cos() * there.cos() * v * v).sqrt().asin()
+        2.0 * EARTH_RADIUS * (u * u + cosine * there.cos() * v * v).sqrt().asin()
     }
 
     /// How far north or south the other place is, in metres.
@@ -197,18 +201,31 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    /// The distance of a place from `centre`, if the place is within the shape.
-    pub(super) fn reach(self, centre: Place, place: Place) -> Option<f64> {
-        match self {
-            // This needs no trigonometry. The millimetre leaves places near the edge to the exact formula.
-            Self::Circle { radius } if place.way_north(centre) > radius + 1e-3 => None,
-            Self::Circle { radius } => Some(centre.distance(place)).filter(|distance| *distance <= radius),
+    /// A function that returns the distance of a place from `centre`, if the place is within the shape.
+    pub(super) fn reach(self, centre: Place) -> impl Fn(Place) -> Option<f64> {
+        let cosine = centre.latitude.to_radians().cos();
+        let east = self.most_east(cosine);
+        move |place| match self {
+            Self::Circle { radius } => {
+                // These need no trigonometry. Their margins leave places near the edge to the exact formula.
+                let apart = (place.longitude - centre.longitude).abs();
+                let may_be = place.way_north(centre) <= radius + 1e-3 && apart.min(360.0 - apart) <= east;
+                may_be.then(|| centre.distance_with(cosine, place)).filter(|distance| *distance <= radius)
+            }
             Self::Box { width, height } => {
                 let beside = Place { longitude: centre.longitude, ..place };
                 let within = place.way_north(centre) <= height / 2.0 && place.distance(beside) <= width / 2.0;
-                within.then(|| centre.distance(place))
+                within.then(|| centre.distance_with(cosine, place))
             }
         }
+    }
+
+    /// Degrees of longitude that no place of the shape is further from a centre whose latitude has this cosine.
+    fn most_east(self, cosine: f64) -> f64 {
+        let Self::Circle { radius } = self else { return 180.0 };
+        // The exact figure is asin(sin(angle) / cosine), unless the circle contains a pole.
+        let sine = (radius + 1e-3) / EARTH_RADIUS / cosine;
+        if sine < 0.9 { sine.asin().to_degrees() } else { 180.0 }
     }
 
     /// The smallest area in degrees that contains the shape.
@@ -313,7 +330,7 @@ mod tests {
             let Area { longitudes: (west, east), latitudes: (south, north) } = shape.bounds(centre);
             // As in Redis, a search does not go beyond the edges of the map.
             let on_map = west > -180.0 && east < 180.0 && south > -85.0 && north < 85.0;
-            if on_map && shape.reach(centre, other).is_some() {
+            if on_map && shape.reach(centre)(other).is_some() {
                 within += 1;
                 let score = other.score() as f64;
                 let cells = shape.scores(centre);
@@ -324,5 +341,21 @@ mod tests {
             }
         }
         assert!(within > 1000, "{within}");
+    }
+
+    #[test]
+    fn a_circle_has_all_places_within_its_radius_however_near_to_its_edge_a_pole_or_the_date_line() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut near = |place: Place, degrees: f64| Place {
+            longitude: (place.longitude + (random.f64() - 0.5) * degrees + 540.0) % 360.0 - 180.0,
+            latitude: (place.latitude + (random.f64() - 0.5) * degrees / 2.0).clamp(LATITUDES.0, LATITUDES.1),
+        };
+        for round in 0..20_000 {
+            let centre = near(Place { longitude: 0.0, latitude: 0.0 }, 360.0);
+            let place = near(centre, [1e-6, 1e-2, 5.0, 60.0, 360.0][round % 5]);
+            let radius = centre.distance(place);
+            assert_eq!(Shape::Circle { radius }.reach(centre)(place), Some(radius), "{centre:?} {place:?}");
+            assert_eq!(Shape::Circle { radius: radius.next_down() }.reach(centre)(place), None);
+        }
     }
 }

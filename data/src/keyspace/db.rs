@@ -6,7 +6,7 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
 use super::page::NewValue;
-use super::pages::Pages;
+use super::pages::{Owner, Pages};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::value::{Kind, Str, Value, ValueRef};
@@ -210,6 +210,25 @@ impl Db {
         entry.is_some_and(|entry| Meta { expire_at: entry.expire_at, access: entry.access } == meta)
             && self.change(seen, slot, |table, watch| table.change_object(watch, place, refill))
                 == Some(Some(true))
+    }
+
+    /// Like [`Db::refill`], for a string within its page. No total changes, so none is updated.
+    #[inline]
+    pub(super) fn refill_page(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        place: Place,
+        (key, bytes): (&[u8], &[u8]),
+        meta: Meta,
+    ) -> bool {
+        let Seen { db, version, observer } = seen;
+        let group = self.groups.get_mut(usize::from(slot) / GROUP).and_then(Option::as_mut);
+        let page = group.and_then(|group| group.get_mut(usize::from(slot) % GROUP)?.page_mut(place.page));
+        page.is_some_and(|page| {
+            Watch { db, slot, version, observer, hasher: &self.hasher }.before(page);
+            page.refill(place.index, key, bytes, meta)
+        })
     }
 
     /// See [`super::Page::patch`].

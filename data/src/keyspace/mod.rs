@@ -347,9 +347,11 @@ impl Keyspace {
             }
         };
         let meta = Meta { expire_at, access };
-        if bytes.len() > entry::STRING_MAX
-            && place.is_some_and(|place| db.refill(seen.again(), address.slot, place, bytes, meta))
-        {
+        let is_done = place.is_some_and(|place| match bytes.len() > entry::STRING_MAX {
+            true => db.refill(seen.again(), address.slot, place, bytes, meta),
+            false => db.refill_page(seen.again(), address.slot, place, (key, bytes), meta),
+        });
+        if is_done {
             return;
         }
         if let Some(gone) = db.insert(seen, address, place, key, NewValue::string(bytes), meta) {

@@ -32,6 +32,24 @@ impl Page {
         Ok(true)
     }
 
+    /// Like [`Page::overwrite`], if nothing moves: the new entry has the size and the expiry of the old one. Otherwise it returns
+    /// false, and changes nothing.
+    #[inline]
+    pub(in crate::keyspace) fn refill(&mut self, index: usize, key: &[u8], bytes: &[u8], meta: Meta) -> bool {
+        let mut fill = || {
+            let offset = self.offset(index)?;
+            let entry = self.bytes.get_mut(offset..)?;
+            let (old, new) = (Head::read(entry)?, Head::string(key, bytes.len(), false, meta));
+            let is_same = old.object_index().is_none()
+                && (old.len(), old.entry_len()) == (new.len(), new.entry_len())
+                && old.meta.expire_at == meta.expire_at;
+            let entry = entry.get_mut(..old.entry_len()).filter(|_| is_same)?;
+            new.write(entry)?.get_mut(key.len()..)?.copy_from_slice(bytes);
+            Some(())
+        };
+        bytes.len() <= STRING_MAX && fill().is_some()
+    }
+
     /// Overwrites a string from `offset` on, like `SETRANGE`. Returns false, and changes nothing, if the value is
     /// beside the page or would no longer fit into it.
     pub(in crate::keyspace) fn patch(&mut self, index: usize, offset: usize, bytes: &[u8]) -> bool {

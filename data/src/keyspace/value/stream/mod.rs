@@ -183,8 +183,8 @@ impl Stream {
         let limits = Limits::current();
         let bytes = fields.iter().map(|text| text.len()).sum();
         let Body { nodes, marks, bytes: all, .. } = &mut *self.0;
-        let last = nodes.last_entry().map(|last| (*last.key(), last.get().is_full_for(bytes, limits)));
-        match last.and_then(|(own, full)| Some((own, full, Arc::make_mut(nodes.get_mut(&own)?)))) {
+        let last = nodes.last_entry().map(|last| (*last.key(), Arc::make_mut(last.into_mut())));
+        match last.map(|(own, node)| (own, node.is_full_for(bytes, limits), node)) {
             Some((own, false, node)) => {
                 *all -= node.bytes().len();
                 node.push(own, id, fields);

@@ -182,7 +182,10 @@ impl Node {
     /// Whether an entry with this many bytes of fields and values needs a new block.
     pub(super) fn is_full_for(&self, bytes: usize, limits: Limits) -> bool {
         let most = if limits.stream_bytes == 0 { MOST } else { limits.stream_bytes.min(MOST) };
-        let count = || self.master().map_or(0, |master| master.live + master.deleted);
+        let count = || {
+            let mut cursor = Cursor(self.bytes.get(HEAD..).unwrap_or_default());
+            cursor.number().unwrap_or(0) + cursor.number().unwrap_or(0)
+        };
         self.bytes.len() + bytes >= most
             || limits.stream_entries > 0
                 && count() >= i64::try_from(limits.stream_entries).unwrap_or(i64::MAX)
