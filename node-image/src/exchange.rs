@@ -63,13 +63,6 @@ impl Letter {
         Self { from: roster.me(), digest, cards, status: None }
     }
 
-    /// What a node tells one that it does not know: only its own card.
-    #[must_use]
-    pub fn to_stranger(roster: &Roster) -> Self {
-        let cards = BTreeMap::from([(roster.me(), roster.own())]);
-        Self { from: roster.me(), digest: String::new(), cards, status: None }
-    }
-
     /// This letter without the cards.
     #[must_use]
     pub fn brief(&self) -> Self {

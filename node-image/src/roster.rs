@@ -162,6 +162,13 @@ impl Roster {
         Self { earlier_epoch: self.epoch(), ..Self::new(self.me) }
     }
 
+    /// Whether the roster is as after a reset: it says nothing that could cost another node a slot or a neighbour.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        let own = self.own();
+        self.cards.len() == 1 && own.slots.is_empty() && own.forgets.is_empty()
+    }
+
     /// The id of this node.
     #[must_use]
     pub fn me(&self) -> NodeId {

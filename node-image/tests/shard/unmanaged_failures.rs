@@ -88,4 +88,8 @@ fn a_node_that_was_reset_keeps_the_epoch_and_is_seen_to_have_left() {
     let () = nodes[1].run(&["CLUSTER", "RESET"]).unwrap();
     until("the master knows that, too", || replicas() == 0);
     assert!(says(&nodes[1], "current_epoch:7") && says(&nodes[1], "known_nodes:1"));
+    let () = nodes[1].run(&["CLUSTER", "ADDSLOTS", "0"]).unwrap();
+    let letter = format!(r#"{{"from":"{}","digest":""}}"#, id(&nodes[0]));
+    let refused = nodes[1].run::<String>(&["CLUSTER", "KV-EXCHANGE", "KNOWN", &letter]).unwrap_err();
+    assert!(refused.to_string().contains("Unknown node"), "its new claims must not reach the old cluster");
 }

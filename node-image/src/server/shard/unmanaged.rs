@@ -359,10 +359,11 @@ impl Server {
     }
 
     /// `CLUSTER KV-EXCHANGE`: handles the letter of another node. Returns the answer. An unknown node that does not
-    /// introduce itself by `MEET` is not listened to. It gets only this node's card, and so learns of a reset.
+    /// introduce itself by `MEET` is not listened to. It gets an answer only if this node was reset, so that it
+    /// learns of that.
     ///
     /// # Errors
-    /// If this node does not talk to others yet.
+    /// If the other node is unknown, and this one has a cluster or slots.
     pub(crate) fn on_letter(
         &mut self,
         key: ClientKey,
@@ -371,7 +372,10 @@ impl Server {
     ) -> Result<Letter, CommandError> {
         let is_stranger = |roster: &&Roster| !meets && !roster.cards().contains_key(&letter.from);
         if let Some(roster) = self.routing.roster().filter(is_stranger) {
-            return Ok(Letter::to_stranger(roster));
+            let unknown = || {
+                CommandError::text(format!("ERR Unknown node {}: introduce it by CLUSTER MEET", letter.from))
+            };
+            return roster.is_blank().then(|| Letter::new(roster)).ok_or_else(unknown);
         }
         let local = self.clients.get(key).map(|client| client.local.ip());
         self.learn(letter, local, meets);
