@@ -189,12 +189,12 @@ pub fn first_told(args: Args<'_>) -> Option<&[u8]> {
 #[must_use]
 pub fn read_keys(args: Args<'_>) -> Vec<&[u8]> {
     let spec = table::lookup(args.at(0)).map(|spec| as_asked(spec, args));
-    let Some(spec) = spec.filter(|spec| spec.flags.intersects(Flags::READONLY | Flags::LOOKUP)) else {
-        return Vec::new();
-    };
+    let Some(spec) = spec else { return Vec::new() };
     let keys = spec.keys.positions(args).into_iter().map(|index| args.at(index));
     match spec.name {
-        "sort" | "georadius" | "georadiusbymember" => keys.take(1).collect(),
+        "copy" | "sort" | "georadius" | "georadiusbymember" => keys.take(1).collect(),
+        "set" if (3..args.len()).any(|index| args.is(index, "get")) => keys.collect(),
+        name if name == "object" || !spec.flags.intersects(Flags::READONLY | Flags::LOOKUP) => Vec::new(),
         name if name == "bitop" || name.ends_with("store") => keys.skip(1).collect(),
         _ => keys.collect(),
     }
