@@ -86,8 +86,9 @@ impl Server {
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
         let began = Clock::now();
         self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
-        let outcome =
-            self.load_files().map(|()| if self.starts_as_master() { self.remove_expired() } else { 0 });
+        // As in Valkey, what has expired in an append-only file is left to the search, and is counted there.
+        let removes = self.starts_as_master() && !self.config.settings.bool("appendonly");
+        let outcome = self.load_files().map(|()| if removes { self.remove_expired() } else { 0 });
         self.storage.loading = None;
         if self.ending != Ending::No {
             return Err(LoadError::Stopped);
