@@ -94,6 +94,8 @@ fn additions_of_redis_8_and_valkey_9_are_replicated_as_older_commands() {
         GEOADD places 10 50 in 12 50 out 10.5 50.5 far -> :3
         GEOSEARCH places BYPOLYGON 3 9 49 11.5 49 10.5 51 ASC -> *["in" "far"]
         GEOSEARCHSTORE found places BYPOLYGON 4 -180 -85 180 -85 180 85 -180 85 -> :3
+        GEOADD square 9.2 48.2 sw 11.8 48.2 se 9.2 50.8 nw 11.8 50.8 ne 10.5 49.5 mid -> :5
+        GEOSEARCH square BYPOLYGON 4 9 48 12 48 12 51 9 51 -> *["sw" "mid" "nw" "se" "ne"]
         GEOSEARCH places BYPOLYGON 3 9 49 11 49 -> -ERR GEOSEARCH BYPOLYGON must have at least 3 vertices
         PFADD p a -> :1
         PFDEBUG DECODE p -> "Z:12711 v:2,1 Z:3672"

@@ -211,7 +211,8 @@ fn info_has_every_field_that_redis_has() {
     let names = |server: &Process| -> Vec<String> {
         server.info("slave0").split(',').map(|part| part.split('=').next().unwrap().to_owned()).collect()
     };
-    assert_eq!(names(&masters[1]), names(&masters[0]));
+    // Valkey has added `type`.
+    assert_eq!(names(&masters[1]), [names(&masters[0]), vec!["type".to_owned()]].concat());
     for server in [&masters[0], &masters[1]] {
         let list: String = server.run(&["CLIENT", "LIST", "TYPE", "replica"]).unwrap();
         assert_eq!(list.lines().filter(|line| line.contains(" flags=S ")).count(), 2, "{list}");
