@@ -52,6 +52,13 @@ pub const COMMANDS: &[ServerCommand] = &[
 ];
 
 fn ping(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    // A Sentinel learns by this error that it must replace the master. Clusters have no Sentinels.
+    if !server.tunables.cluster_enabled
+        && !server.routing.is_managed()
+        && let Some(error) = server.disk_error()
+    {
+        return Err(CommandError::text(format!("MISCONF {error}")));
+    }
     let listens = |client: &Client| client.protocol == Protocol::Resp2 && client.is_subscriber();
     match args.get(1) {
         Some(_) if args.len() > 2 => return Err(CommandError::Arity("ping".into())),

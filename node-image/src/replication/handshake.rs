@@ -351,9 +351,9 @@ impl Handshake {
             }
         }
         let reply = self.ask(&["PING"])?;
-        // A user of theirs that may replicate need not have the right to PING. A parent that has lost its own link refuses
-        // PING, but may still accept PSYNC.
-        if !["+", "-NOPERM", "-MASTERDOWN"].iter().any(|start| reply.starts_with(start)) {
+        // A user of theirs that may replicate need not have the right to PING. A parent that has lost its own link, or
+        // its disk, refuses PING, but may still accept PSYNC.
+        if !["+", "-NOPERM", "-MASTERDOWN", "-MISCONF"].iter().any(|start| reply.starts_with(start)) {
             return Err(unexpected("PING", &reply));
         }
         // An old master may not know these; it is none of our business.

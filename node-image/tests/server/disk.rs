@@ -293,3 +293,19 @@ fn a_file_system_that_fails_loses_nothing_acknowledged() {
     node.check();
     node.set_some(1);
 }
+
+#[test]
+fn a_failed_save_shows_in_ping_and_a_replica_can_still_fetch_the_data() {
+    let node = Process::node(&["--save", "1000 1000", "--repl-diskless-sync-delay", "0"]);
+    let () = node.run(&["SET", "k", "v"]).unwrap();
+    let obstacle = std::path::Path::new(&node.run::<Vec<String>>(&["CONFIG", "GET", "dir"]).unwrap()[1])
+        .join("dump.rdb");
+    std::fs::create_dir(&obstacle).unwrap();
+    let () = node.run(&["BGSAVE"]).unwrap();
+    until("PING fails", || node.run::<String>(&["PING"]).is_err_and(|error| error.code() == Some("MISCONF")));
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
+    until("the replica has the key", || replica.run::<bool>(&["EXISTS", "k"]).is_ok_and(|has| has));
+    std::fs::remove_dir(&obstacle).unwrap();
+    let () = node.run(&["SAVE"]).unwrap();
+    assert_eq!(node.run::<String>(&["PING"]).unwrap(), "PONG");
+}

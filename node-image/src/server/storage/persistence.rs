@@ -206,7 +206,7 @@ impl Server {
     }
 
     /// Why writes must be refused because of the disk, if they must be.
-    pub(in crate::server) fn disk_error(&self) -> Option<String> {
+    pub(crate) fn disk_error(&self) -> Option<String> {
         if let Some(error) = self.log.file().error() {
             return Some(format!(
                 "Errors writing to the AOF file: {error}. Writes are refused until the disk can be written again."
