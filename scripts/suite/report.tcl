@@ -33,6 +33,8 @@ proc rows {name} {
 proc outcome {path} {
     set found {passed {} failed {} tuned {} ended 0}
     foreach line [split [slurp $path] \n] {
+        # A test may show its progress without a line break.
+        regsub {^W[W.][\w. ]*(?=\[)} $line {} line
         if {[regexp {^\[ok\]: (.*) \(\d+ ms\)$} $line -> name]} {
             dict lappend found passed $name
         } elseif {[regexp {^\[(?:err|skip)\]: (.*) in tests/\S+\.tcl} $line -> name] || [regexp {^\[skip\]: (.*)} $line -> name]} {
