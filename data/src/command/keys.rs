@@ -114,6 +114,9 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         }
         index += 1;
     }
+    if target.db != ctx.db && ctx.settings.cluster_enabled {
+        return Err(CommandError::text("ERR Copying to another database is not allowed in cluster mode"));
+    }
     if target.db == ctx.db && from == to {
         return Err(SAME_OBJECT);
     }

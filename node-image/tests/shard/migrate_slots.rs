@@ -431,3 +431,15 @@ fn a_taker_with_a_password_gets_slots_of_a_giver_without_one() {
         assert_eq!(outcome(&giver), state, "{}", latest(&giver, "message"));
     }
 }
+
+#[test]
+fn no_key_is_copied_to_a_database_that_a_move_would_leave_behind() {
+    let (giver, _taker) = pair(&[]);
+    let mut wire = Wire::connect(&giver);
+    assert_eq!(wire.run("SET {x}1 v"), "+OK");
+    assert_eq!(
+        wire.run("COPY {x}1 {x}2 DB 3"),
+        "-ERR Copying to another database is not allowed in cluster mode"
+    );
+    assert_eq!(wire.run("COPY {x}1 {x}2 DB 0"), ":1");
+}
