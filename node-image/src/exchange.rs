@@ -160,6 +160,13 @@ impl Exchange {
         }
         Ok(())
     }
+
+    /// Has one node told at once.
+    pub(crate) fn hurry(&self, id: NodeId) {
+        if let Some((address, thread)) = self.asking.get(&Whom::Node(id)) {
+            _ = thread.send(address.clone()); // a thread ends only when it is dropped here
+        }
+    }
 }
 
 fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Address>, tell: &dyn Fn(Heard)) {

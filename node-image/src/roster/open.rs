@@ -22,8 +22,10 @@ pub struct Opening {
 }
 
 impl Card {
-    fn migrates(&self, slot: Slot, to: NodeId) -> bool {
-        self.opens.iter().any(|it| it.open == Open::Migrating(to) && it.slots.contains(slot))
+    /// Whether another card of the node differs in nothing but its marks.
+    #[must_use]
+    pub fn is_same_but_for_marks(&self, other: &Self) -> bool {
+        *other == Self { revision: other.revision, opens: other.opens.clone(), ..self.clone() }
     }
 }
 
@@ -86,13 +88,10 @@ impl Roster {
     /// claimed, because tools delete a slot and add it again.
     pub fn hear(&mut self, from: NodeId, cards: &BTreeMap<NodeId, Card>, now_ms: u64) -> SlotSet {
         let me = self.me;
-        let is_assigned = |(slot, source): &(Slot, NodeId)| {
-            let Some((known, told)) = self.cards.get(source).zip(cards.get(source)) else { return false };
-            let was_meant = known.migrates(*slot, me) && known.slots.contains(*slot);
-            let is_named = *source == from && cards.get(&me).is_some_and(|card| card.slots.contains(*slot));
-            (was_meant || is_named) && !told.slots.contains(*slot) && !told.migrates(*slot, me)
-        };
-        let assigned: Vec<(Slot, NodeId)> = self.imported().filter(is_assigned).collect();
+        // The source has written the slot into its copy of this node's card.
+        let is_named = |slot: Slot| cards.get(&me).is_some_and(|card| card.slots.contains(slot));
+        let assigned: Vec<(Slot, NodeId)> =
+            self.imported().filter(|(slot, source)| *source == from && is_named(*slot)).collect();
         let lost = self.merge(cards, now_ms);
         let is_free = |(slot, source): &(Slot, NodeId)| {
             self.leads(me) && self.leads(*source) && self.owner(*slot).is_none()
@@ -150,6 +149,7 @@ mod tests {
     fn a_taker_claims_a_slot_that_is_assigned_to_it_but_none_that_is_deleted() {
         let slots = SlotSet::from_iter([7]);
         let mut nodes = moving();
+        nodes[0].set_open(7, None);
         nodes[0].unassign(&slots);
         converge(&mut nodes);
         assert_eq!(nodes[1].owner(7), None);

@@ -130,7 +130,7 @@ impl Server {
     }
 
     /// Prepares the letter for the other nodes. Changes of this node's own card are sent at once, the rest with the
-    /// next exchange.
+    /// next exchange. The marks of `SETSLOT` are urgent only for replicas.
     fn tell_neighbours(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
         let login = self.login();
@@ -145,8 +145,9 @@ impl Server {
             |(whom, hosts)| (whom, Address { hosts, login: login.clone(), tls: self.peer_identity() });
         let addresses = known.chain(met).map(address).collect();
         let before = self.shard.neighbours.letter.take();
-        let urgent =
-            before.as_ref().is_none_or(|letter| letter.cards.get(&roster.me()) != Some(&roster.own()));
+        let (own, told) = (roster.own(), before.as_ref().and_then(|letter| letter.cards.get(&roster.me())));
+        let is_new = told != Some(&own);
+        let urgent = is_new && told.is_none_or(|told| !told.is_same_but_for_marks(&own));
         let letter = match before {
             Some(letter) if letter.from == roster.me() && letter.cards == *roster.cards() => letter,
             _ => Letter::new(roster),
@@ -155,6 +156,10 @@ impl Server {
         let tell = move |heard| mailbox.send(Event::Heard(heard));
         if let Err(error) = self.shard.neighbours.exchange.tell(addresses, &letter, urgent, tell) {
             warning!("Cannot start a thread to talk to another node of the cluster: {error}");
+        }
+        if is_new && !urgent {
+            let replicas = roster.cards().iter().filter(|(_, card)| card.master == Some(roster.me()));
+            replicas.for_each(|(id, _)| self.shard.neighbours.exchange.hurry(*id));
         }
         self.shard.neighbours.echoes.send(&letter);
         self.shard.neighbours.letter = Some(letter);

@@ -29,7 +29,8 @@ impl Routing {
             return Ok(false);
         }
         // Facts about other nodes can be heard again. Facts about this node must be stored before others hear of them.
-        let later = roster.own() == present.own() && roster.all_open().eq(present.all_open());
+        // The marks of a master are on its card, and those of a replica are facts about its master.
+        let later = roster.own() == present.own();
         if !later {
             self.file.update(|state| state.roster = Some(roster.clone()))?;
         }
