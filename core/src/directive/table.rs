@@ -314,7 +314,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("cluster-manual-failover-timeout", Kind::Integer { min: 1, max: i64::MAX }, "5000", "Without an operator: milliseconds that CLUSTER FAILOVER, and the last step of a move of slots, may take. Higher values than the default change nothing for CLUSTER FAILOVER.").operator(),
     directive("cluster-slot-stats-enabled", Kind::Bool, "no", "Count what CLUSTER SLOT-STATS shows of each slot besides its keys."),
     directive("cluster-slot-migration-log-max-len", Kind::Integer { min: 0, max: i64::MAX }, "1000", "Moves of slots that are remembered.").operator(),
-    directive("slot-migration-max-failover-repl-bytes", Kind::Integer { min: -1, max: i64::MAX }, "0", "Bytes that may be missing when a moving slot changes hands.").operator().no_effect(),
+    directive("slot-migration-max-failover-repl-bytes", Kind::Integer { min: -1, max: i64::MAX }, "0", "Without an operator: bytes that may be unsent when a giver of slots holds writes; at least 256 kB count, and -1 for any number.").operator(),
     directive("cluster-compatibility-sample-ratio", Kind::Integer { min: 0, max: 100 }, "0", "Percent of the commands of which it is counted whether a cluster would take them.").no_effect(),
     // Managed nodes
     directive("kv-cluster-uid", Kind::Text, "", "UID of the cluster; a node that has one is managed by an operator.").restart().operator(),
