@@ -59,6 +59,13 @@ proc start_server {options {code undefined}} {
     return -options [dict incr details -level] $result
 }
 
+# A test whose server does not come up has failed. Valkey's harness would leave out its code, and count it as passed.
+rename start_server_error report_unchanged
+proc start_server_error {executable config_file error} {
+    if {$::cur_test ne ""} {error "assertion:the server did not start: $error"}
+    report_unchanged $executable $config_file $error
+}
+
 # A server that has ended at its start is not waited for.
 rename wait_server_started wait_unchanged
 proc wait_server_started {executable config_file stdout stderr pid} {
