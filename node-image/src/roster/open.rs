@@ -45,21 +45,29 @@ impl Roster {
     pub fn settle_open(&mut self) {
         let leader = self.leader();
         let mut groups: BTreeMap<Open, SlotSet> = BTreeMap::new();
-        match self.cards.get(&leader).filter(|card| leader != self.me && card.master.is_none()) {
+        let master = self.cards.get(&leader).filter(|card| leader != self.me && card.master.is_none());
+        let mut differs = master.is_some();
+        match master {
             Some(master) => groups.extend(master.opens.iter().map(|it| (it.open, it.slots.clone()))),
             None => self.all_open().for_each(|(slot, open)| groups.entry(open).or_default().insert(slot)),
         }
         let mut present: BTreeMap<Open, SlotSet> = BTreeMap::new();
         for (open, slots) in groups {
+            let before = open;
             let open = match open {
                 Open::Migrating(id) => Open::Migrating(self.successor(id)),
                 Open::Importing(id) => Open::Importing(self.successor(id)),
             };
+            differs |= open != before;
             let all = present.entry(open).or_default();
             *all = slots.union(all);
         }
-        self.open =
-            present.iter().flat_map(|(open, slots)| slots.iter().map(move |slot| (slot, *open))).collect();
+        if differs {
+            self.open = present
+                .iter()
+                .flat_map(|(open, slots)| slots.iter().map(move |slot| (slot, *open)))
+                .collect();
+        }
         let shown = present.into_iter().filter(|_| leader == self.me);
         let opens = shown.map(|(open, slots)| Opening { open, slots }).collect();
         self.amend(|own| own.opens = opens);
@@ -88,7 +96,7 @@ impl Roster {
     /// claimed, because tools delete a slot and add it again.
     pub fn hear(&mut self, from: NodeId, cards: &BTreeMap<NodeId, Card>, now_ms: u64) -> SlotSet {
         let me = self.me;
-        // The source has written the slot into its copy of this node's card.
+        // `SETSLOT NODE` at the source writes the slot into the source's copy of this node's card.
         let is_named = |slot: Slot| cards.get(&me).is_some_and(|card| card.slots.contains(slot));
         let assigned: Vec<(Slot, NodeId)> =
             self.imported().filter(|(slot, source)| *source == from && is_named(*slot)).collect();
@@ -143,6 +151,18 @@ mod tests {
             let marks = [Some(Open::Migrating(id(taker))), Some(Open::Importing(id(giver)))];
             assert_eq!(nodes.iter().map(|node| node.open(7)).collect::<Vec<_>>(), marks.repeat(2));
         }
+    }
+
+    #[test]
+    fn a_successor_does_not_go_on_importing_a_slot_that_was_assigned_to_its_lost_master() {
+        let mut nodes = moving();
+        nodes[0].set_open(7, None);
+        nodes[0].assign(&SlotSet::from_iter([7]), id(1));
+        let cards = nodes[0].cards.clone();
+        nodes[3].hear(id(0), &cards, 0);
+        nodes[3].take_over();
+        nodes[3].settle_open();
+        assert_eq!((nodes[3].owner(7), nodes[3].open(7)), (Some(id(3)), None));
     }
 
     #[test]
