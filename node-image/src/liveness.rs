@@ -33,6 +33,8 @@ pub(crate) struct Liveness {
     told: BTreeMap<NodeId, Status>,
     /// The nodes that this node has not heard for too long.
     silent: BTreeSet<NodeId>,
+    /// The nodes that this process has never heard. They get time before they count as silent, but make no majority.
+    unheard: BTreeSet<NodeId>,
     /// Those of the silent nodes that most masters have missed, too.
     failed: BTreeSet<NodeId>,
     /// When all slots had an owner for the last time.
@@ -43,6 +45,7 @@ impl Liveness {
     /// Notes a sign of life.
     pub(crate) fn hear(&mut self, id: NodeId, now: (Instant, u64)) {
         self.heard.insert(id, now);
+        self.unheard.remove(&id);
     }
 
     /// Notes how a node has answered a question, or that it has not.
@@ -56,6 +59,8 @@ impl Liveness {
     /// Finds the silent ones among the other nodes, and forgets all nodes besides these. A node that has just become
     /// known gets time to answer.
     pub(crate) fn find_silent(&mut self, others: &BTreeSet<NodeId>, now: (Instant, u64), timeout: Duration) {
+        self.unheard.retain(|id| others.contains(id));
+        self.unheard.extend(others.iter().filter(|id| !self.heard.contains_key(id)));
         self.heard.retain(|id, _| others.contains(id));
         self.told.retain(|id, _| others.contains(id));
         let is_silent =
@@ -93,7 +98,8 @@ impl Liveness {
         if assigned.is_some() && (has_gap || voters.iter().any(|id| self.failed.contains(id))) {
             return Some(Outage::Uncovered);
         }
-        let heard = voters.iter().filter(|id| !self.silent.contains(id)).count();
+        let heard =
+            voters.iter().filter(|id| !self.silent.contains(id) && !self.unheard.contains(id)).count();
         (heard < majority(voters.len())).then_some(Outage::Minority)
     }
 
@@ -141,7 +147,8 @@ mod tests {
             liveness.find_failed(id(1), &voters);
             (liveness.failed().contains(&id(3)), liveness.outage(&voters, assigned, now.0))
         };
-        assert_eq!(turn(0, &[(2, &[3])], Some(true)), (false, None), "this node still hears it");
+        assert_eq!(turn(0, &[], Some(true)), (false, Some(Outage::Minority)), "it may have been replaced");
+        assert_eq!(turn(0, &[(2, &[3])], Some(true)), (false, None), "this node still waits for it");
         assert_eq!(turn(11, &[], Some(true)), (false, Some(Outage::Minority)), "the report is old");
         assert_eq!(turn(12, &[(2, &[]), (4, &[3])], Some(true)), (false, None), "a replica has no say");
         assert_eq!(turn(13, &[(2, &[3])], Some(true)), (true, Some(Outage::Uncovered)));

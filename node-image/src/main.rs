@@ -74,7 +74,8 @@ fn tell(text: &str) -> ExitCode {
 }
 
 fn run(config: config::Config) -> ExitCode {
-    let origin = std::env::current_dir();
+    // The path of the program is no longer told once its file is replaced.
+    let origin = std::env::current_exe().and_then(|program| Ok((program, std::env::current_dir()?)));
     // Paths in the configuration are relative to this directory.
     if let Err(error) = std::env::set_current_dir(config.dir()) {
         return fail(&ConfigError::NoFolder { path: config.dir(), error });
@@ -111,13 +112,10 @@ fn run(config: config::Config) -> ExitCode {
 
 /// Replaces this process by a new run of the program, with the same arguments and from the same directory. It returns
 /// only if that fails.
-fn start_again(origin: PathBuf) -> io::Error {
+fn start_again((program, directory): (PathBuf, PathBuf)) -> io::Error {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
-    match std::env::current_exe() {
-        Ok(program) => Command::new(program).arg0(name).args(args).current_dir(origin).exec(),
-        Err(error) => error,
-    }
+    Command::new(program).arg0(name).args(args).current_dir(directory).exec()
 }
 
 /// Whether standard output and standard error are the same terminal, file or pipe.

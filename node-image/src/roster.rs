@@ -291,6 +291,11 @@ impl Roster {
     pub fn take_over(&mut self) {
         let master = self.own().master;
         let slots = self.owners().into_iter().find(|(id, _)| Some(*id) == master).map(|(_, slots)| slots);
+        // A giver may have assigned an imported slot to the master when that was lost already.
+        let is_inherited = |slot: &Slot| slots.as_ref().is_some_and(|slots| slots.contains(*slot));
+        self.open.retain(|slot, open| {
+            !(is_inherited(slot) && matches!(open, Open::Importing(source) if Some(*source) != master))
+        });
         let epoch = Epoch(self.epoch().0 + 1);
         let before = master.and_then(|id| self.cards.get(&id)).cloned().unwrap_or_default();
         self.amend(|own| {

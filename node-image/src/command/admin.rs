@@ -1,7 +1,7 @@
 //! Server commands: CONFIG, INFO, COMMAND, SHUTDOWN, SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE, TIME, LOLWUT.
 
 mod art;
-mod config;
+pub(super) mod config;
 mod values;
 
 use std::fmt::Write as _;

@@ -47,6 +47,10 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"restart" if args.len() <= 3 => {
             let delay = if args.len() == 3 { u64::try_from(args.integer(2)?).unwrap_or(0) } else { 0 };
             let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MOST_SECONDS));
+            // The data are saved where the present directives say, and the password is the present one.
+            if server.config.file.is_some() || server.routing.is_managed() {
+                super::admin::config::rewrite(server)?;
+            }
             let failed = |error| CommandError::text(format!("ERR failed to restart the server: {error}"));
             return server.restart(key, delay).map_err(failed);
         }

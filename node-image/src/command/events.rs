@@ -191,9 +191,12 @@ pub fn read_keys(args: Args<'_>) -> Vec<&[u8]> {
     let spec = table::lookup(args.at(0)).map(|spec| as_asked(spec, args));
     let Some(spec) = spec else { return Vec::new() };
     let keys = spec.keys.positions(args).into_iter().map(|index| args.at(index));
+    let is_operand = |index: usize| index > 3 && ["ifeq", "ifne"].iter().any(|word| args.is(index - 1, word));
+    let is_get = |index| args.is(index, "get") && !is_operand(index);
     match spec.name {
         "copy" | "sort" | "georadius" | "georadiusbymember" => keys.take(1).collect(),
-        "set" if (3..args.len()).any(|index| args.is(index, "get")) => keys.collect(),
+        "set" if (3..args.len()).any(is_get) => keys.collect(),
+        "pfmerge" => keys.collect(),
         name if name == "object" || !spec.flags.intersects(Flags::READONLY | Flags::LOOKUP) => Vec::new(),
         name if name == "bitop" || name.ends_with("store") => keys.skip(1).collect(),
         _ => keys.collect(),

@@ -245,8 +245,11 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     }
     let mut link = Handshake { connection };
     let previous = link.introduce(target)?;
-    if target.peer.is_none() && !target.failover {
-        let lineage = link.lineage()?;
+    if target.peer.is_none() {
+        let mut lineage = link.lineage()?;
+        if target.failover {
+            lineage.truncate(1); // the parent still follows this node, and stops that at PSYNC
+        }
         if let Some(loops) = target.loops(&lineage) {
             return Ok(Outcome::Unfit(format!("The parent is no parent for this node: {loops}")));
         }

@@ -257,7 +257,7 @@ impl Roster {
         });
     }
 
-    /// Changes an answer about which this node has not decided, and which lags no more. With [`Taking::Taken`] the
+    /// Changes an answer about which this node has not decided, and clears [`Answer::lags`]. With [`Taking::Taken`] the
     /// node claims the slots.
     pub fn answer(&mut self, name: &str, stage: Taking) {
         self.amend(|own| {

@@ -156,3 +156,17 @@ fn a_master_of_a_cluster_stops_a_script_that_has_not_written() {
     let error = node.run::<()>(&["EVAL", ENDLESS, "0"]).unwrap_err().to_string();
     assert!(error.contains("ran for too long"), "{error}");
 }
+
+#[test]
+fn only_force_ends_a_node_whose_first_append_only_file_waits_for_a_script() {
+    let mut node = node(&[]);
+    let mut caller = Wire::connect(&node);
+    let script = format!("redis.call('SET', 'k', 'half') {ENDLESS}");
+    // A directory in the place of the base keeps the file incomplete.
+    std::fs::create_dir_all(node.dir.path().join("appendonlydir/appendonly.aof.1.base.rdb")).unwrap();
+    caller.send_bytes(format!("CONFIG SET appendonly yes\r\nEVAL \"{script}\" 0\r\n").as_bytes());
+    let mut other = when_busy(&node);
+    assert!(other.run("SHUTDOWN NOSAVE").starts_with("-ERR the first append-only file"));
+    other.send(&["SHUTDOWN", "NOSAVE", "FORCE"]);
+    node.wait_until_gone();
+}

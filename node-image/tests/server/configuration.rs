@@ -107,7 +107,7 @@ fn ask(program: &str, dir: &Path, requests: &[&[&str]]) -> Vec<String> {
     let replies = requests.iter().map(|request| ask(request)).collect();
     server.kill().unwrap();
     server.wait().unwrap();
-    std::fs::remove_file(dir.join("socket")).unwrap();
+    let _ = std::fs::remove_file(dir.join("socket")); // a server that was ending has removed it
     replies
 }
 
@@ -129,6 +129,19 @@ fn what_config_rewrite_writes_starts_the_node_and_redis() {
     let of_node = ask(node, dir.path(), &[&get, &limits]);
     assert_eq!(of_node[0], "maxmemory\n67108864");
     assert_eq!(ask("redis-server", dir.path(), &[&get, &limits]), of_node);
+}
+
+#[test]
+fn debug_restart_keeps_changed_directives_in_the_file() {
+    let (dir, node) = (tempfile::tempdir().unwrap(), env!("CARGO_BIN_EXE_kv-node"));
+    let text = "port 0\nunixsocket socket\nsave \"\"\nenable-debug-command yes\n";
+    std::fs::write(dir.path().join("redis.conf"), text).unwrap();
+    ask(
+        node,
+        dir.path(),
+        &[&["SET", "k", "v"], &["CONFIG", "SET", "appendonly", "yes"], &["DEBUG", "RESTART"]],
+    );
+    assert_eq!(ask(node, dir.path(), &[&["GET", "k"]]), ["v"]);
 }
 
 #[test]

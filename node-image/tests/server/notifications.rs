@@ -207,9 +207,9 @@ fn who_runs_a_transaction_gets_its_events_after_the_reply() {
 fn keys_that_are_read_in_vain_are_told_with_the_letter_m() {
     let node = Process::node(&[]);
     let [mut listener, mut client] = listen(&node, "Em");
-    let commands = "SET a 1,MGET a b,GETDEL a,GETSET c 1,GETSET c 2,SUNIONSTORE to d,LPUSH list 1,DEL none,SET e 1 GET,STRLEN last";
+    let commands = "SET a 1,MGET a b,GETDEL a,GETSET c 1,GETSET c 2,SUNIONSTORE to d,LPUSH list 1,DEL none,SET e 1 GET,SET f 1 IFEQ get,PFMERGE g,STRLEN last";
     commands.split(',').for_each(|command| drop(client.run(command)));
-    for key in ["b", "c", "d", "e", "last"] {
+    for key in ["b", "c", "d", "e", "g", "last"] {
         let event = listener.read();
         assert!(event.ends_with(&format!(r#""__keyevent@0__:keymiss" "{key}"]"#)), "{event}");
     }

@@ -218,3 +218,12 @@ fn a_snapshot_that_makes_way_for_the_first_append_only_file_is_made_afterwards()
     assert_eq!(replies, ["+OK", "+Background saving started", "+OK"]);
     until("both are written", || node.info("rdb_saves") == "1" && node.info("aof_rewrites") == "1");
 }
+
+#[test]
+fn writes_are_refused_at_once_if_the_snapshot_after_flushall_fails() {
+    let node = Process::node(&["--save", "3600 1"]);
+    let dump = node.dir.path().join("dump.rdb");
+    std::fs::create_dir(&dump).unwrap();
+    let () = node.run(&["FLUSHALL"]).unwrap();
+    assert_eq!(node.run::<()>(&["SET", "k", "v"]).unwrap_err().code(), Some("MISCONF"));
+}

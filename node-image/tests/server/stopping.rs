@@ -241,10 +241,14 @@ fn a_leaving_master_without_replicas_does_not_wait_for_long() {
 fn without_an_operator_a_master_hands_over_before_it_ends_if_it_is_asked_to() {
     let start = || Process::node(&["--cluster-enabled", "yes", "--shutdown-on-sigterm", "safe"]);
     let (mut a, b) = (start(), start());
-    let () = a.run(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
+    let () = b.run(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).unwrap();
     let () = b.run(&["CLUSTER", "MEET", "127.0.0.1", &a.port_text()]).unwrap();
-    let id: String = a.run(&["CLUSTER", "MYID"]).unwrap();
-    until("the replica knows its master", || b.run::<()>(&["CLUSTER", "REPLICATE", &id]).is_ok());
+    let [id, first] = [&a, &b].map(|node| node.run::<String>(&["CLUSTER", "MYID"]).unwrap());
+    until("the replica knows its master", || a.run::<()>(&["CLUSTER", "REPLICATE", &first]).is_ok());
+    // The successor has become a replica by a swap, as in a rolling restart.
+    until("it is in sync", || a.info("master_link_status") == "up");
+    let () = a.run(&["CLUSTER", "FAILOVER"]).unwrap();
+    until("it leads", || a.run::<()>(&["SET", "first", "1"]).is_ok());
     until("the master feeds it", || {
         a.run::<String>(&["INFO", "replication"]).unwrap().contains("state=online")
     });

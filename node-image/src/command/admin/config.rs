@@ -34,7 +34,7 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
             Ok(())
         }
         b"help" => help::reply(&mut server.reply(key), args.len(), help::CONFIG),
-        b"rewrite" if args.len() == 2 => rewrite(server, key),
+        b"rewrite" if args.len() == 2 => rewrite(server).map(|()| server.reply(key).ok()),
         b"get" | b"set" | b"resetstat" | b"rewrite" => {
             let name = String::from_utf8_lossy(args.at(1)).to_lowercase();
             Err(CommandError::Arity(format!("config|{name}")))
@@ -43,7 +43,8 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
     }
 }
 
-fn rewrite(server: &mut Server, key: ClientKey) -> CommandResult {
+/// Writes the present directives into the configuration file.
+pub(in crate::command) fn rewrite(server: &Server) -> CommandResult {
     if server.routing.is_managed() {
         return Err(CommandError::text(
             "ERR CONFIG REWRITE not allowed: this node has its directives from its KvCluster (spec.config)",
@@ -58,7 +59,6 @@ fn rewrite(server: &mut Server, key: ClientKey) -> CommandResult {
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.config.rewrite(parent, users).map_err(|error| CommandError::text(format!("ERR {error}")))?;
     crate::notice!("CONFIG REWRITE executed with success.");
-    server.reply(key).ok();
     Ok(())
 }
 

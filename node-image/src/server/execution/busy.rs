@@ -243,11 +243,12 @@ impl Server {
         let (error, words) = (busy.error(), names::translate(Some(spec), request.all()));
         let args = Args::new(&words);
         let spec = as_asked(spec, args);
-        let ends = spec.name == "shutdown" && (1..args.len()).any(|index| args.is(index, "nosave"));
+        let says = |word| (1..args.len()).any(|index| args.is(index, word));
+        let ends = spec.name == "shutdown" && says("nosave");
         let verdict = match self.check(key, spec, args) {
             _ if is_node || spec.name == "replconf" => Verdict::Hold,
             refused @ Verdict::Refuse(_) => refused,
-            Verdict::Run if ends => self.end_while_busy(),
+            Verdict::Run if ends => self.end_while_busy(says("force")),
             verdict if ALLOWED.contains(&spec.full_name) => verdict,
             _ => Verdict::Refuse(error),
         };
@@ -256,12 +257,18 @@ impl Server {
 
     /// `SHUTDOWN NOSAVE`. If the script has written, the process ends at once, so that no file and no replica gets a
     /// part of its writes. Otherwise the script is stopped, and the process ends after this tick.
-    fn end_while_busy(&mut self) -> Verdict {
+    fn end_while_busy(&mut self, force: bool) -> Verdict {
         if let Some(busy) = self.execution.interlude.busy.as_mut().filter(|busy| !busy.has_written) {
             busy.stop = Some("the script ran for too long, and was stopped since the process is to end");
             notice!("User requested shutdown...");
             self.end_now();
             return Verdict::Hold;
+        }
+        if !force && self.log.file().is_first() {
+            return Verdict::Refuse(CommandError::text(
+                "ERR the first append-only file is not complete, and cannot be while this script runs: \
+                 SHUTDOWN NOSAVE FORCE ends the node and loses the data",
+            ));
         }
         notice!("User requested shutdown: the writes of the running script are dropped");
         self.connections.stop_listening();

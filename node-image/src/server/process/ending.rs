@@ -116,7 +116,7 @@ impl Server {
     }
 
     /// Called when the data could not be saved at a signal. The process continues, so that no data is lost. `SHUTDOWN
-    /// NOSAVE` ends it anyway.
+    /// FORCE` ends it anyway.
     fn stay(&mut self, error: &EndError) {
         warning!("{error}");
         warning!("Error trying to save the DB, can't exit.");

@@ -67,7 +67,7 @@ impl Server {
         self.process._snapshot_locks = locks;
     }
 
-    /// `DEBUG RESTART`: saves the data as `SHUTDOWN` does, and ends. The client gets no reply.
+    /// `DEBUG RESTART`: saves the data as `SHUTDOWN NOW` does, and ends. The client gets no reply.
     ///
     /// # Errors
     /// If the data cannot be saved. The node goes on then.

@@ -86,7 +86,7 @@ impl Server {
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
         let began = Clock::now();
         self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
-        // As in Valkey, what has expired in an append-only file is left to the search, and is counted there.
+        // As in Valkey, what has expired in an append-only file is left to active expiry, and is counted there.
         let removes = self.starts_as_master() && !self.config.settings.bool("appendonly");
         let outcome = self.load_files().map(|()| if removes { self.remove_expired() } else { 0 });
         self.storage.loading = None;
@@ -119,7 +119,7 @@ impl Server {
         }
         let (now, keys) = (Clock::now().unix_ms, self.keyspace.total());
         let counted = (self.stats.expired, self.stats.expired_fields);
-        // A removal can move other keys behind the search. So only a whole round that finds nothing is the last.
+        // A removal can move other keys to pages that were visited already. So only a whole round that finds nothing is the last.
         let mut at_last_round = None;
         loop {
             self.keyspace.set_expiry_mode(ExpiryMode::Delete);

@@ -352,8 +352,10 @@ impl Server {
     fn save_after_flush(&mut self) {
         let is_idle = !self.is_saving() && !self.replication.is_away();
         let is_brief = is_idle && self.keyspace.is_empty() && !self.routing.is_managed();
-        if !is_brief || self.save_now().is_err() {
+        if !is_brief {
             self.storage.persistence.scheduled = true;
+        } else if let Err(error) = self.save_now() {
+            self.storage.persistence.save_error = Some(error.to_string()); // which also has it tried again
         }
     }
 

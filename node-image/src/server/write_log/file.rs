@@ -42,7 +42,7 @@ pub struct LogFile {
     switch_due: bool,
     /// The file was turned on while the node ran, and its first base is not complete.
     is_first: bool,
-    /// With `aof-timestamp-enabled`, the second that the present file has named last, or 0.
+    /// With `aof-timestamp-enabled`, the last timestamp in the present file, or 0.
     stamped: Option<i64>,
 }
 
@@ -68,6 +68,11 @@ fn policy(config: &Config) -> FsyncPolicy {
 }
 
 impl LogFile {
+    /// Whether the file was turned on while the node ran, and a restart would not find the data in it yet.
+    pub(in crate::server) fn is_first(&self) -> bool {
+        self.is_first
+    }
+
     pub(super) fn new(config: &Config) -> Self {
         Self {
             aof: None,
@@ -389,7 +394,7 @@ impl Server {
                 aof.set_base_options(base_options);
             }
             Some(_) => {
-                // Nobody is to load these files, so clients need not wait for a new base.
+                // These files will not be loaded again, so clients need not wait for a new base.
                 file.give_up_rewrite(&mut self.keyspace);
                 self.close_aof();
             }

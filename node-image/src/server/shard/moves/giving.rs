@@ -271,7 +271,7 @@ impl Server {
         let Some(export) = self.export_named(&offer.name) else { return Step::Wait };
         // A replica that is taking this master's place would not know of the next step.
         let stays = self.replication.failover().is_none();
-        // Requests for slots that are given up wait only so long after the first of them was.
+        // All requests for given-up slots share one time limit. While a lost taker uses it up, other moves keep their slots.
         let is_stuck = self.shard.moves.between_since.is_some_and(|since| now.duration_since(since) > LETTER);
         let Orders { stalled, keeps, .. } = self.shard.moves.orders;
         let may_hold = stays && !is_stuck && !stalled && roster.has_caught_up(offer);
@@ -289,7 +289,12 @@ impl Server {
     /// may follow.
     fn make_offer(&mut self) -> bool {
         let leads = self.replication.link().is_none();
-        let is_full = self.routing.roster().is_none_or(|roster| roster.offers().len() >= MOST_RUNNING);
+        let is_full = self.routing.roster().is_none_or(|roster| {
+            // Nodes that tell no status may be of a release that cannot read a card with several offers.
+            let mut others = roster.cards().keys().filter(|id| **id != roster.me());
+            let most = if others.all(|id| self.liveness().status(*id).is_some()) { MOST_RUNNING } else { 1 };
+            roster.offers().len() >= most
+        });
         let is_busy = is_full || self.may_be_replaced() || self.storage.loading().is_some();
         if self.replication.failover().is_some() || (leads && is_busy) {
             return false;
