@@ -346,16 +346,15 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
     }
     let slot = slot_argument(args, 2)?;
     let owns = known.owner(slot) == Some(me);
+    let master = |id| match known.cards().get(&id) {
+        Some(card) if card.master.is_some() => Err(CommandError::text("ERR Target node is not a master")),
+        _ => Ok(id),
+    };
     let other = || {
         let name = String::from_utf8_lossy(args.at(4)).into_owned();
         node(server, args, 4)
             .ok_or_else(|| CommandError::text(format!("ERR I don't know about node {name}")))
-            .and_then(|id| match roster(server)?.cards().get(&id) {
-                Some(card) if card.master.is_some() => {
-                    Err(CommandError::text("ERR Target node is not a master"))
-                }
-                _ => Ok(id),
-            })
+            .and_then(master)
     };
     match (args.at(3).to_ascii_lowercase().as_slice(), timeout_at.unwrap_or(args.len())) {
         (b"migrating", 5) if !owns => {
@@ -377,7 +376,7 @@ fn set_slot(server: &mut Server, args: Args<'_>) -> CommandResult {
         }
         (b"stable", 4) => revise(server, |roster| roster.set_open(slot, None)),
         (b"node", 5) => {
-            let owner = node(server, args, 4).ok_or_else(|| unknown(args, 4))?;
+            let owner = node(server, args, 4).ok_or_else(|| unknown(args, 4)).and_then(master)?;
             let keys = server.keyspace.slot_len(0, slot);
             if owns && owner != me && keys > 0 {
                 return Err(CommandError::text(format!(

@@ -406,6 +406,24 @@ fn setslot_with_a_timeout_fails_if_a_replica_does_not_hear_of_it() {
 }
 
 #[test]
+fn no_slot_is_given_to_a_replica() {
+    let (giver, taker) = pair(&DEBUG);
+    let replica = replica_of(&taker);
+    let (heir, slot) = (id(&replica), slot());
+    let mut wire = Wire::connect(&giver);
+    until("the giver knows the replica", || {
+        wire.run(&format!("CLUSTER REPLICAS {}", id(&taker))).contains(&heir)
+    });
+    for how in ["MIGRATING", "NODE"] {
+        assert_eq!(
+            wire.run(&format!("CLUSTER SETSLOT {slot} {how} {heir}")),
+            "-ERR Target node is not a master"
+        );
+    }
+    assert_eq!(wire.run("SET {x}1 v"), "+OK");
+}
+
+#[test]
 fn a_taker_that_restarts_in_place_keeps_no_key_of_the_move() {
     let (giver, taker, count) = moving();
     let before = taker.info("run_id");
