@@ -305,7 +305,7 @@ fn a_tool_gets_the_stream_without_the_data() {
 }
 
 #[test]
-fn blocked_clients_outlast_a_failover_that_is_aborted() {
+fn blocked_clients_and_new_scripts_outlast_a_failover_that_is_aborted() {
     let (master, replica) = (Process::node(&[]), Process::node(&[]));
     let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
     until("the replica is online", || master.info("slave0").contains("state=online"));
@@ -316,7 +316,10 @@ fn blocked_clients_outlast_a_failover_that_is_aborted() {
     let () =
         master.run(&["FAILOVER", "TO", "127.0.0.1", &replica.port_text(), "TIMEOUT", "1", "FORCE"]).unwrap();
     until("the replica is asked", || master.info("master_failover_state") == "failover-in-progress");
+    let mut producer = crate::support::wire::Wire::connect(&master);
+    assert_eq!(producer.run("PING"), "+PONG");
+    producer.send(&["EVAL", "return redis.call('LPUSH', KEYS[1], 'a')", "1", "jobs"]);
     let () = master.run(&["FAILOVER", "ABORT"]).unwrap();
-    let () = master.run(&["LPUSH", "jobs", "a"]).unwrap();
+    assert_eq!(producer.read(), ":1");
     assert_eq!(worker.read(), r#"*["jobs" "a"]"#);
 }

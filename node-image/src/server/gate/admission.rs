@@ -212,7 +212,9 @@ impl Server {
         // A script cannot wait once it runs, so it waits before it begins.
         let waits =
             || self.holds_writes() || self.may_be_replaced() || matches!(self.prospect(), Prospect::Soon);
-        if any.contains(Flags::MAY_REPLICATE) && self.replication.link().is_none() && waits() {
+        // In the last step of a swap the master already follows its successor, but still holds writes.
+        let leads = || self.replication.link().is_none() || self.replication.failover().is_some();
+        if any.contains(Flags::MAY_REPLICATE) && leads() && waits() {
             return Verdict::Hold;
         }
         if any.contains(Flags::READONLY) && self.is_stale() {
