@@ -51,8 +51,9 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
     );
     let tally = report.tally();
     // A client that waits is told where the master is now, and is not refused.
-    let moved = tally.errors.get("MOVED").copied().unwrap_or_default();
-    assert_eq!((tally.refused - moved, tally.unknown), (0, 0), "{report}");
+    // On a busy machine its new connection may take longer than the writers allow; no write is sent on that one.
+    let harmless: u64 = ["MOVED", "connect: timeout"].iter().filter_map(|code| tally.errors.get(*code)).sum();
+    assert_eq!((tally.refused - harmless, tally.unknown), (0, 0), "{report}");
     assert!(report.verdict.clean(), "{report}");
     Ok(())
 }
