@@ -5,7 +5,6 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use crc_fast::{CrcAlgorithm, Digest};
 use kv_core::backup::catalog::Moment;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, SlotSet};
@@ -69,16 +68,13 @@ struct Output {
     path: PathBuf,
     file: File,
     writer: RdbWriter,
-    /// The checksum of RDB. That of a [`Finisher`] would take a tenth of a restore's time.
-    checksum: Digest,
+    finisher: Finisher,
     share: Share,
 }
 
 impl Output {
     fn flush(&mut self) -> Result<()> {
-        let bytes =
-            Finisher::new(Format { compress: false, checksum: false }).finish(self.writer.take(), true);
-        self.checksum.update(&bytes);
+        let bytes = self.finisher.finish(self.writer.take(), true);
         self.file.write_all(&bytes).map_err(Error::file(&self.path))
     }
 }
@@ -111,7 +107,7 @@ impl Files {
                     .map_err(Error::file(path))?,
                 writer: RdbWriter::begin(&aux, Tracking::default())
                     .in_dialect(layout.dialect, moment.has_expiring_fields),
-                checksum: Digest::new(CrcAlgorithm::Crc64Redis),
+                finisher: Finisher::new(Format { compress: false, checksum: true }),
                 share: Share { tally: Tally::default(), memory: 0 },
             });
         }
@@ -143,10 +139,7 @@ impl Files {
             output.writer.libraries(&libraries);
             output.writer.finish();
             output.flush()?;
-            output
-                .file
-                .write_all(&output.checksum.finalize().to_le_bytes())
-                .map_err(Error::file(&output.path))?;
+            output.file.write_all(&output.finisher.end()).map_err(Error::file(&output.path))?;
             Ok(output.share)
         };
         self.outputs.into_iter().map(finish).collect()

@@ -80,7 +80,7 @@ pub fn dump_libraries(texts: &[Text]) -> Vec<u8> {
 /// Ends a payload with the version of the format and the checksum.
 fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
     payload.extend_from_slice(&version.to_le_bytes());
-    let checksum = CRC.checksum(&payload);
+    let checksum = crc_fast::checksum(CRC, &payload);
     payload.extend_from_slice(&checksum.to_le_bytes());
     payload
 }
@@ -90,7 +90,7 @@ fn unseal(payload: &[u8]) -> Result<(&[u8], u16), PayloadError> {
     let (body, checksum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (value, version) = body.split_last_chunk().ok_or(PayloadError::Footer)?;
     let version = u16::from_le_bytes(*version);
-    if version == 0 || CRC.checksum(body) != u64::from_le_bytes(*checksum) {
+    if version == 0 || crc_fast::checksum(CRC, body) != u64::from_le_bytes(*checksum) {
         return Err(PayloadError::Footer);
     }
     Ok((value, version))
@@ -183,7 +183,7 @@ mod tests {
     fn sealed(body: &[u8], version: u16) -> Vec<u8> {
         let mut payload = body.to_vec();
         payload.extend(version.to_le_bytes());
-        let checksum = CRC.checksum(&payload);
+        let checksum = crc_fast::checksum(CRC, &payload);
         payload.extend(checksum.to_le_bytes());
         payload
     }

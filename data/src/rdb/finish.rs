@@ -22,7 +22,7 @@ impl Default for Format {
 /// Turns the pieces of a snapshot, in order, into the bytes of its file.
 pub struct Finisher {
     compressor: Option<Compressor>,
-    crc: Option<crc::Digest<'static, u64, crc::Table<16>>>,
+    crc: Option<Box<crc_fast::Digest>>,
 }
 
 impl std::fmt::Debug for Finisher {
@@ -38,7 +38,7 @@ impl Finisher {
     pub fn new(format: Format) -> Self {
         Self {
             compressor: format.compress.then(Compressor::default),
-            crc: format.checksum.then(|| CRC.digest()),
+            crc: format.checksum.then(|| Box::new(crc_fast::Digest::new(CRC))),
         }
     }
 
@@ -57,7 +57,7 @@ impl Finisher {
     /// The bytes after the last piece: the checksum, or zeros if there is none.
     #[must_use]
     pub fn end(self) -> [u8; 8] {
-        self.crc.map_or(0, |crc| crc.finalize()).to_le_bytes()
+        self.crc.map_or(0, |crc| crc_fast::Digest::finalize(&crc)).to_le_bytes()
     }
 }
 

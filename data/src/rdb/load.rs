@@ -28,6 +28,9 @@ const BATCH: usize = 64 * 1024;
 /// A batch with more bytes than this is inserted at once.
 const BATCH_BYTES: usize = 8 * 1024 * 1024;
 
+/// To copy a longer string into a batch takes more time than the batch saves.
+const LONGEST_BATCHED: usize = 512;
+
 /// For how many strings the memory is loaded into the processor's caches together.
 const AHEAD: usize = 32;
 
@@ -136,10 +139,14 @@ impl Loader {
 
     fn insert(&mut self, item: Item<'_>) -> Result<(), RdbErrorKind> {
         self.begin_key(item.db)?;
-        if self.strings.is_empty() || matches!(item.content, Content::Collection(_)) {
+        let is_batched = matches!(item.content, Content::Text(text) if text.len() <= LONGEST_BATCHED);
+        if self.strings.is_empty() || !is_batched {
             self.make_room()?;
         }
         match item.content {
+            Content::Text(text) if !is_batched => {
+                self.keyspace.load_str(self.at, item.key, text, item.expire_at, item.usage);
+            }
             Content::Text(text) => {
                 let (key, value) = (self.keep(item.key), self.keep(text));
                 let (slot, expire_at, usage) =

@@ -16,6 +16,7 @@ const COPY_MIN: usize = 3;
 const COPY_MAX: usize = 264;
 const DISTANCE_MAX: usize = 8192;
 const TABLE_BITS: u32 = 13;
+const PATIENCE: usize = 64;
 
 /// Compresses one string after the other.
 #[derive(Debug)]
@@ -67,7 +68,8 @@ impl Compressor {
                 .filter(|&earlier| at - earlier <= DISTANCE_MAX)
                 .map_or(0, |earlier| common(data, earlier, at));
             if copy < COPY_MIN {
-                at += 1;
+                // The longer nothing has repeated, the more is skipped: such data is seldom worth the search.
+                at += 1 + (at - run) / PATIENCE;
                 continue;
             }
             push_runs(out, data.get(run..at).unwrap_or_default());
@@ -89,8 +91,16 @@ impl Compressor {
 
 /// How many bytes from `at` on are equal to those from `earlier` on.
 fn common(data: &[u8], earlier: usize, at: usize) -> usize {
-    let pairs = data.iter().skip(earlier).zip(data.iter().skip(at));
-    pairs.take(COPY_MAX).take_while(|(a, b)| a == b).count()
+    let word = |at: usize| data.get(at..)?.first_chunk().copied().map(u64::from_le_bytes);
+    let mut equal = 0;
+    while let (Some(a), Some(b), ..COPY_MAX) = (word(earlier + equal), word(at + equal), equal) {
+        if a != b {
+            return equal + (a ^ b).trailing_zeros() as usize / 8;
+        }
+        equal += 8;
+    }
+    let pairs = data.iter().skip(earlier + equal).zip(data.iter().skip(at + equal));
+    equal + pairs.take(COPY_MAX - equal).take_while(|(a, b)| a == b).count()
 }
 
 fn push_runs(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -114,36 +124,46 @@ fn push_copy(out: &mut Vec<u8>, distance: usize, len: usize) {
 /// contain anything.
 pub(super) fn decompress(data: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
-    let mut rest = data;
+    // Short pieces are copied as whole blocks, which may reach beyond the end.
+    out.resize(start + len + RUN_MAX, 0);
+    let (room, mut rest, mut at) = (out.get_mut(start..)?, data, 0);
     while let Some((&first, after)) = rest.split_first() {
         if usize::from(first) < RUN_MAX {
-            let (run, after) = after.split_at_checked(usize::from(first) + 1)?;
-            out.extend_from_slice(run);
-            rest = after;
+            let (run, behind) = after.split_at_checked(usize::from(first) + 1)?;
+            let place = room.get_mut(at..)?.first_chunk_mut::<RUN_MAX>()?;
+            match after.first_chunk() {
+                Some(block) => *place = *block,
+                None => place.get_mut(..run.len())?.copy_from_slice(run),
+            }
+            (rest, at) = (behind, at + run.len());
         } else {
             let (more, after) = if first >> 5 == 7 { after.split_first()? } else { (&0, after) };
             let (&low, after) = after.split_first()?;
             let distance = usize::from(first & 0x1f) << 8 | usize::from(low);
             let copy = usize::from(first >> 5) + usize::from(*more) + 2;
-            copy_back(out, start, distance + 1, copy)?;
-            rest = after;
-        }
-        if out.len() - start > len {
-            return None;
+            copy_back(room, at.checked_sub(distance + 1)?, at, copy)?;
+            (rest, at) = (after, at + copy);
         }
     }
-    (out.len() - start == len).then_some(())
+    out.truncate(start + len);
+    (at == len).then_some(())
 }
 
-/// Appends `len` bytes that begin `distance` before the end of `out`. They may overlap with the bytes being appended.
-/// Then a pattern repeats, and each step can copy more of it.
-fn copy_back(out: &mut Vec<u8>, start: usize, distance: usize, len: usize) -> Option<()> {
-    let from = out.len().checked_sub(distance).filter(|&from| from >= start)?;
-    let mut missing = len;
-    while missing > 0 {
-        let count = missing.min(out.len() - from);
-        out.extend_from_within(from..from + count);
-        missing -= count;
+/// Copies `len` bytes forwards. Source and target may overlap. Then a pattern repeats, and each step can copy more of it.
+#[inline]
+fn copy_back(room: &mut [u8], from: usize, mut to: usize, len: usize) -> Option<()> {
+    const BLOCK: usize = 16;
+    let end = to + len;
+    if len <= BLOCK && from + len <= to {
+        let block = *room.get(from..)?.first_chunk::<BLOCK>()?;
+        *room.get_mut(to..)?.first_chunk_mut()? = block;
+        return Some(());
+    }
+    while to < end {
+        let (before, behind) = room.split_at_mut_checked(to)?;
+        let count = (end - to).min(to - from);
+        behind.get_mut(..count)?.copy_from_slice(before.get(from..from + count)?);
+        to += count;
     }
     Some(())
 }

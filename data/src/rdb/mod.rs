@@ -24,7 +24,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use crc::{CRC_64_REDIS, Crc, Table};
+use crc_fast::CrcAlgorithm;
 use kv_core::id::Epoch;
 
 pub use blooms::bloom_blocks;
@@ -72,7 +72,7 @@ impl Dialect {
 const FIRST_OF_VALKEY: u16 = 80;
 
 /// The checksum at the end of a file: CRC-64 as Redis computes it.
-static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
 /// The first version whose files end with a checksum.
 const FIRST_WITH_CRC: u16 = 5;

@@ -21,13 +21,13 @@ pub(super) struct Source<R> {
     consumed: u64,
     /// How many bytes of the input's buffer were taken but not consumed yet.
     taken: usize,
-    crc: crc::Digest<'static, u64, crc::Table<16>>,
+    crc: crc_fast::Digest,
     packed: Vec<u8>,
 }
 
 impl<R: BufRead> Source<R> {
     pub fn new(input: R) -> Self {
-        Self { input, consumed: 0, taken: 0, crc: CRC.digest(), packed: Vec::new() }
+        Self { input, consumed: 0, taken: 0, crc: crc_fast::Digest::new(CRC), packed: Vec::new() }
     }
 
     pub fn error(&self, kind: RdbErrorKind) -> RdbError {
@@ -41,7 +41,7 @@ impl<R: BufRead> Source<R> {
     /// The checksum of all bytes taken so far.
     pub fn checksum(&mut self) -> u64 {
         self.settle();
-        self.crc.clone().finalize()
+        self.crc.finalize()
     }
 
     /// Consumes the bytes that were taken, and adds them to the checksum.
