@@ -1,16 +1,21 @@
 //! Gives RDB files to nodes, as a master gives a snapshot to its replicas.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use kv_core::backup::orders::restore_user;
 use kv_data::command::Args;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::block_in_place;
 use tokio::time::{interval, timeout};
 
 use crate::port::Socket;
+
+/// How many bytes of a file are sent at a time. They fit into the cache of a processor.
+const PIECE: usize = 256 * 1024;
 
 /// How often a node hears that its source is alive.
 const PING: Duration = Duration::from_secs(1);
@@ -51,10 +56,13 @@ pub(crate) async fn feed(
     if args.at(1) == replid.as_bytes() {
         socket.write_all(format!("+CONTINUE {replid}\r\n").as_bytes()).await?;
     } else {
-        let file = tokio::fs::File::open(path).await?;
-        let length = file.metadata().await?.len();
+        let (mut file, mut piece) = (File::open(path)?, vec![0; PIECE]);
+        let length = file.metadata()?.len();
         socket.write_all(format!("+FULLRESYNC {replid} 0\r\n${length}\r\n").as_bytes()).await?;
-        tokio::io::copy_buf(&mut BufReader::with_capacity(1 << 20, file), socket).await?;
+        // The files of tokio would copy each piece once more.
+        while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
+            socket.write_all(piece.get(..count).unwrap_or_default()).await?;
+        }
     }
     let (mut reader, mut writer) = tokio::io::split(socket);
     let listen = async {

@@ -426,6 +426,11 @@ impl Prober {
     pub fn handles(&self) -> Vec<NodeHandle> {
         self.all().filter_map(|tracked| tracked.handle.clone()).collect()
     }
+
+    /// Asks all nodes for their reports now.
+    pub(super) fn hurry(&self) {
+        self.all().filter_map(|tracked| tracked.handle.as_ref()).for_each(|handle| handle.hurry.notify_one());
+    }
 }
 
 /// What the provider says, with one exception: a running process counts as ended if it refuses connections, and no

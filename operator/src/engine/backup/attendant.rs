@@ -20,8 +20,8 @@ use crate::provider::Provider;
 /// The time between two exchanges.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The same during a restore, for which clients wait.
-const SOON: Duration = Duration::from_millis(200);
+/// The least and the most of it during a restore, for which clients wait. Most answers to a new order come at once.
+const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
 /// For how long the program may be silent before that is a fault: its pod needs a machine and an image.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -110,7 +110,7 @@ async fn attend<P: Provider + 'static>(
     wake: Arc<Notify>,
 ) {
     let mut line: Option<(Place, NodeClient)> = None;
-    let (mut last, mut answered) = (Report::default(), Instant::now());
+    let (mut last, mut answered, mut ordered) = (Report::default(), Instant::now(), Instant::now());
     loop {
         let (wish, seen) = (wishes.borrow_and_update().clone(), provider.sight_backup());
         let asked = Instant::now();
@@ -144,14 +144,17 @@ async fn attend<P: Provider + 'static>(
         let has_stream = wish.backup.as_ref().is_some_and(|backup| backup.stream == Stream::Continuous);
         let lag = last.lag_ms.filter(|_| has_stream).map(Duration::from_millis);
         archived.send_replace(lag.and_then(|lag| asked.checked_sub(lag)));
-        let pause = if wish.restore.is_some() { SOON } else { PERIOD };
+        let pause =
+            if wish.restore.is_some() { (ordered.elapsed() / 4).clamp(SOON.0, SOON.1) } else { PERIOD };
         let now = Some((wish, now));
         if *heard.borrow() != now {
             heard.send_replace(now);
             wake.notify_one();
         }
-        if let Ok(Err(_)) = timeout(pause, wishes.changed()).await {
-            return;
+        match timeout(pause, wishes.changed()).await {
+            Ok(Ok(())) => ordered = Instant::now(),
+            Ok(Err(_)) => return,
+            Err(_) => {}
         }
     }
 }

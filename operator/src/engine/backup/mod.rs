@@ -198,6 +198,9 @@ impl<P: Provider + 'static> Engine<P> {
         let mut due = None;
         if let Some(restoring) = &self.backups.restoring {
             restoring.steer(plan);
+            if restoring.phase == Phase::Finishing {
+                self.sight.prober.hurry();
+            }
             let report = if let Heard::Report(report) = &heard { report.restore.as_ref() } else { None };
             let fails = report.is_some_and(|report| report.keys.is_some())
                 && restored::of_masters(observed).is_some();
