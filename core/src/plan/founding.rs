@@ -20,6 +20,9 @@ use crate::topology::{Seat, assign_parents};
 /// older answer may be out of date.
 const FRESH_MS: u64 = 1000;
 
+/// How many nodes of other shards a shard names that waits for them. Each of a thousand shards may wait for all others.
+const NAMED: usize = 12;
+
 /// Founds a shard that never had a config, once all of its nodes answer.
 ///
 /// The shard gets its share of the slots that no shard has. In a new cluster that is an even share; in a cluster that grows
@@ -41,7 +44,9 @@ pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     let others = || all.iter().filter(|other| other.index != view.index);
     // A shard that was never founded has no slots, even if its nodes are silent.
     let unsure = others().filter(|other| other.config.is_none() && !(view.is_new && other.is_new));
-    let nodes: Vec<_> = unsure.flat_map(unheard_founders).chain(doubtful.iter().cloned()).collect();
+    let most = if matches!(founded, Step::Do(..)) { NAMED } else { 0 };
+    let nodes: Vec<_> =
+        unsure.flat_map(unheard_founders).chain(doubtful.iter().cloned()).take(most).collect();
     match founded {
         Step::Do(..) if !nodes.is_empty() => Step::Wait(Reason::WaitingForNodes { nodes }),
         Step::Do(..)

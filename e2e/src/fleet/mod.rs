@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -39,7 +39,7 @@ struct Place {
     node: Mutex<Node>,
     silence: Mutex<Option<Silence>>,
     thawed: Condvar,
-    connections: Mutex<Vec<TcpStream>>,
+    connections: Mutex<Vec<Weak<TcpStream>>>,
 }
 
 fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -76,7 +76,8 @@ impl Fleet {
         let Some(place) = self.place(name) else { return };
         place.fall_silent(true);
         place.thawed.notify_all();
-        lock(&place.connections).drain(..).for_each(|stream| _ = stream.shutdown(Shutdown::Both));
+        let connections = std::mem::take(&mut *lock(&place.connections));
+        connections.iter().filter_map(Weak::upgrade).for_each(|stream| _ = stream.shutdown(Shutdown::Both));
         // Whoever listens wakes up, and sees that it is over.
         let _ = TcpStream::connect(place.address);
     }
@@ -121,10 +122,11 @@ impl Fleet {
             if lock(&place.silence).is_some_and(|silence| silence.ended) {
                 return;
             }
-            let Ok((stream, copy)) = stream.and_then(|stream| Ok((stream.try_clone()?, stream))) else {
-                continue;
-            };
-            lock(&place.connections).push(copy);
+            let Ok(stream) = stream.map(Arc::new) else { continue };
+            let mut connections = lock(&place.connections);
+            connections.retain(|open| open.strong_count() > 0);
+            connections.push(Arc::downgrade(&stream));
+            drop(connections);
             let (fleet, place) = (self.clone(), Arc::clone(place));
             // Who asks has gone, or the node has ended.
             let serve = move || _ = fleet.serve(&place, &stream);

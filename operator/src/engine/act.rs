@@ -17,7 +17,7 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{Engine, PASSWORD, Wanted, config, execute, lost, tiering};
+use super::{Engine, MAP_BYTES, PASSWORD, Wanted, config, execute, lost, tiering};
 use crate::crd::TIERING;
 use crate::force::{self, Force};
 use crate::provider::{Login, Provider};
@@ -126,15 +126,23 @@ impl<P: Provider + 'static> Engine<P> {
             return;
         }
         let Ok(map) = serde_json::to_vec(&plan.map) else { return };
-        let map: Arc<[u8]> = map.into();
+        // The nodes of a new cluster come one by one, and each changes the map. Nobody needs it before there is a shard.
+        if plan.map.shards.is_empty() && map.len() * plan.map_targets.len() > MAP_BYTES {
+            return;
+        }
+        let (share, map) = (map.len().min(MAP_BYTES) as u32, Arc::<[u8]>::from(map));
         for id in &plan.map_targets {
             let Some(node) = self.sight.prober.node(*id) else { continue };
             if self.sent_maps.get(id) != Some(&plan.map_digest) {
                 // Clients may wait for the new map, for instance while slots change their owner.
                 self.jobs.resume(Job::Map(*id));
             }
-            let request = Request::Map(Arc::clone(&map));
-            if self.jobs.start(Job::Map(*id), send(node, request)) {
+            let (request, room) = (Request::Map(Arc::clone(&map)), Arc::clone(&self.map_bytes));
+            let in_turn = async move {
+                let _turn = room.acquire_many(share).await;
+                send(node, request).await
+            };
+            if self.jobs.start(Job::Map(*id), in_turn) {
                 self.sent_maps.insert(*id, plan.map_digest.clone());
             }
         }

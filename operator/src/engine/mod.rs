@@ -14,7 +14,7 @@ use kv_core::id::{ClusterUid, NodeId};
 use kv_core::plan::{Action, Observed, Plan, Problem};
 use kv_core::source::Source;
 use kv_core::spec::ClusterSpec;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::crd::{Access, KvClusterStatus};
@@ -95,6 +95,10 @@ pub const PASSWORD: &str = "requirepass";
 /// How long to wait after the provider could not be asked.
 const BLIND: Duration = Duration::from_secs(1);
 
+/// How many bytes of maps are on their way to nodes at a time. For a thousand shards all copies take a gigabyte. Sent at once, they would
+/// delay the nodes' reports, and each node that seems down changes the map again.
+const MAP_BYTES: usize = 2 << 20;
+
 /// The reason of the event that an old master has returned, and reported how much it discarded.
 pub const MASTER_RETURNED: &str = "MasterReturned";
 
@@ -138,6 +142,8 @@ pub struct Engine<P: Provider + 'static> {
     jobs: Jobs<P::Error>,
     /// For each node that lacks the present cluster map: the digest of the map that was last sent to it.
     sent_maps: BTreeMap<NodeId, String>,
+    /// What is left of [`MAP_BYTES`].
+    map_bytes: Arc<Semaphore>,
     /// The last step of each shard, and how often it was taken in a row.
     steps: BTreeMap<u16, (Action, u32)>,
     /// Since when each shard has been without a quorum, and since when it may go on without one.
@@ -208,6 +214,7 @@ impl<P: Provider + 'static> Engine<P> {
             wake,
             jobs: Jobs::new(),
             sent_maps: BTreeMap::new(),
+            map_bytes: Arc::new(Semaphore::new(MAP_BYTES)),
             steps: BTreeMap::new(),
             lost: Lost::default(),
             login: None,
