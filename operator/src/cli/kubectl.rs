@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{Api, Patch, PatchParams};
+use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use serde_json::json;
@@ -15,6 +15,7 @@ use serde_json::json;
 use super::Failure;
 use super::annotated::Annotated;
 use super::backup::{Backup, Backups};
+use super::caveats::is_ready;
 use super::dashboard::Dashboard;
 use super::gameday::GameDay;
 use super::logs::{Choice, Logs};
@@ -27,6 +28,7 @@ use super::slots;
 use super::start_empty::StartEmpty;
 use super::status::Status;
 use super::switchover::{Place, Switchover};
+use crate::controller::size;
 use crate::crd::{KvCluster, KvClusterStatus};
 use crate::engine::dialer::Dialer;
 use crate::gameday::{Blind, Ground, Stream, secured};
@@ -286,6 +288,18 @@ impl Place for Named {
     async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
         let object = self.get().await?;
         Ok((object.metadata, object.status.unwrap_or_default()))
+    }
+
+    async fn complete(&self, shard: u16, status: &mut KvClusterStatus) -> Result<(), Failure> {
+        let Some(namespace) = self.api.namespace().filter(|_| size::lacks_only_healthy(status)) else {
+            return Ok(());
+        };
+        let own = format!("{}={},{}={shard}", names::CLUSTER, self.name, names::SHARD);
+        let pods = Api::<Pod>::namespaced(self.api.clone().into_client(), namespace);
+        let pods = pods.list(&ListParams::default().labels(&own)).await.map_err(|error| explain(&error))?;
+        let ready = pods.iter().filter(|pod| is_ready(pod)).filter_map(|pod| pod.metadata.name.as_deref());
+        size::fill(status, ready.map(|node| (shard, node)));
+        Ok(())
     }
 
     async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure> {

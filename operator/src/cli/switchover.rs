@@ -35,6 +35,11 @@ pub(super) trait Place {
     /// Reads the metadata and status.
     async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure>;
 
+    /// Adds the nodes of a shard that the status leaves out.
+    async fn complete(&self, _shard: u16, _status: &mut KvClusterStatus) -> Result<(), Failure> {
+        Ok(())
+    }
+
     /// Records the wish that `node` leads the shard. Without a node, removes the wish.
     async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure>;
 }
@@ -49,10 +54,11 @@ impl Switchover {
     /// Fails if no node can lead, if somebody asks for another node in the meantime, or if it takes too long.
     pub(super) async fn run(&self, place: &impl Place) -> Result<ExitCode, Failure> {
         let shard = self.shard;
-        let (_, status) = place.look().await?;
+        let (_, mut status) = place.look().await?;
         if status.is_hibernated() {
             return Err(IS_HIBERNATED.into());
         }
+        place.complete(shard, &mut status).await?;
         let node = wish::successor(&status, shard, self.to.as_deref())?;
         place.wish(shard, Some(&node)).await?;
         let deadline = Instant::now() + Duration::from_secs(self.timeout.min(24 * 3600));

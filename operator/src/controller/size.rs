@@ -26,13 +26,18 @@ pub fn fit(status: &mut KvClusterStatus) {
     }
 }
 
-/// Puts back the nodes that [`fit`] has left out as healthy. `running` has the shard and the name of each node whose pod is ready.
-/// Their lag stays unknown, and so does their parent unless the topology is a star.
-pub(crate) fn fill<'a>(status: &mut KvClusterStatus, running: impl Iterator<Item = (u16, &'a str)>) {
+/// Whether [`fit`] has left out healthy nodes, and no others.
+pub(crate) fn lacks_only_healthy(status: &KvClusterStatus) -> bool {
     let wanted = status.ready.split_once('/').and_then(|(_, all)| all.parse::<usize>().ok());
     let listed: usize = status.shards.iter().map(|shard| shard.nodes.len()).sum();
     // With as many lines as fit, faulty nodes may be left out, too.
-    if wanted.is_none_or(|wanted| wanted.max(status.ready_nodes as usize) <= MANY) || listed >= LINES {
+    wanted.is_some_and(|wanted| wanted.max(status.ready_nodes as usize) > MANY) && listed < LINES
+}
+
+/// Puts back the nodes that [`fit`] has left out as healthy. `running` has the shard and the name of each node whose pod is ready.
+/// Their lag stays unknown, and so does their parent unless the topology is a star.
+pub(crate) fn fill<'a>(status: &mut KvClusterStatus, running: impl Iterator<Item = (u16, &'a str)>) {
+    if !lacks_only_healthy(status) {
         return;
     }
     let masters = status.shards.iter().filter_map(|shard| Some((shard.index, shard.master.clone()?)));
