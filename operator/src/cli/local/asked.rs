@@ -28,9 +28,17 @@ pub struct Fields {
 struct Asked {
     text: String,
     place: String,
+    /// The generation of the folder's KvCluster from which the text was made.
+    generation: Option<i64>,
 }
 
 impl Asked {
+    /// The folder's KvCluster, with these fields and the password.
+    fn changed(cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
+        let (place, generation) = ("the cluster".to_owned(), cluster.metadata.generation);
+        Ok(Self { text: with_fields(cluster, Vec::new(), fields, password)?, place, generation })
+    }
+
     /// Replaces the cluster, and sets these fields and the password. Other objects in the text stay.
     fn with(self, cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
         let beside = crd::objects(&self.text)?.into_iter().filter(|object| !crd::is_cluster(object));
@@ -59,8 +67,7 @@ pub(crate) fn admit_asked(
         }
         (None, known) => {
             let cluster = known.map_or_else(|| crd::read(NEW), |(known, _)| Ok(known))?;
-            let text = with_fields(cluster, Vec::new(), fields, password)?;
-            take(layout, &Asked { text, place: "the cluster".to_owned() })
+            take(layout, &Asked::changed(cluster, fields, password)?)
         }
     }
 }
@@ -73,8 +80,7 @@ pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, Clu
 
 /// Accepts the folder's KvCluster with changes. Fails like [`admit_file`].
 pub(super) fn admit_changed(layout: &Layout, cluster: KvCluster) -> Result<(), Failure> {
-    let text = with_fields(cluster, Vec::new(), &Fields::default(), None)?;
-    take(layout, &Asked { text, place: "the cluster".to_owned() }).map(drop)
+    take(layout, &Asked::changed(cluster, &Fields::default(), None)?).map(drop)
 }
 
 /// Keeps a password that was given on the command line, unless the file names another one. Otherwise applying a file
@@ -102,7 +108,10 @@ pub(crate) fn check_open(bind: Option<IpAddr>, cluster: &KvCluster) -> Result<()
     }
 }
 
-fn take(layout: &Layout, Asked { text, place }: &Asked) -> Result<(KvCluster, ClusterSpec), Failure> {
+fn take(
+    layout: &Layout,
+    Asked { text, place, generation }: &Asked,
+) -> Result<(KvCluster, ClusterSpec), Failure> {
     let (cluster, _) = admit::parse(text, place)?;
     if layout.lock_holder().is_some_and(|pid| pid.unsigned_abs() != std::process::id()) {
         // The address of a running cluster does not change.
@@ -113,14 +122,14 @@ fn take(layout: &Layout, Asked { text, place }: &Asked) -> Result<(KvCluster, Cl
     if !login.is_some_and(|name| secrets.get(name).is_some_and(|keys| keys.contains_key("password"))) {
         password_file(layout, &cluster)?;
     }
-    Ok(admit::admit(layout, text, place)?)
+    Ok(admit::admit_over(layout, text, place, *generation)?)
 }
 
 fn read(file: &Path) -> Result<Asked, Failure> {
     let is_input = file.as_os_str() == "-";
     let place = if is_input { "standard input".into() } else { file.display().to_string() };
     let text = crate::cli::read_manifest(file).map_err(|error| format!("cannot read {place}: {error}"))?;
-    Ok(Asked { text, place })
+    Ok(Asked { text, place, generation: None })
 }
 
 /// The default of a new cluster.

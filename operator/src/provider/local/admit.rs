@@ -85,6 +85,16 @@ pub fn parse(text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitE
 /// # Errors
 /// If the KvCluster is not valid, or the folder cannot be written.
 pub fn admit(layout: &Layout, text: &str, place: &str) -> Result<(KvCluster, ClusterSpec), AdmitError> {
+    admit_over(layout, text, place, None)
+}
+
+/// Like [`admit`], for a text that was made from this generation of the folder's KvCluster. It is refused if there is a later one.
+pub(crate) fn admit_over(
+    layout: &Layout,
+    text: &str,
+    place: &str,
+    generation: Option<i64>,
+) -> Result<(KvCluster, ClusterSpec), AdmitError> {
     let (mut cluster, spec) = parse(text, place)?;
     let secrets = crd::secrets(text)
         .map_err(|error| AdmitError::Unreadable { place: place.to_owned(), source: Box::new(error) })?;
@@ -94,6 +104,12 @@ pub fn admit(layout: &Layout, text: &str, place: &str) -> Result<(KvCluster, Clu
     let invalid = |fields| AdmitError::Invalid { place: place.to_owned(), fields };
     let mut fields = old.as_ref().map(|old| forbidden_changes(old, &cluster)).unwrap_or_default();
     fields.extend(too_many(&spec));
+    if generation.is_some() && old.as_ref().is_some_and(|old| old.metadata.generation != generation) {
+        fields.push(InvalidField {
+            field: "spec".into(),
+            reason: "somebody has changed it meanwhile; try again".into(),
+        });
+    }
     if !fields.is_empty() {
         return Err(invalid(fields));
     }
@@ -261,6 +277,18 @@ mod tests {
         format!(
             "{{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {{name: {name}}}, spec: {spec}}}"
         )
+    }
+
+    #[test]
+    fn a_change_that_was_made_from_an_old_generation_undoes_no_later_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(dir.path());
+        admit(&layout, &text("a", "{shards: 2}"), "f").unwrap();
+        let (later, _) = admit_over(&layout, &text("a", "{shards: 3}"), "f", Some(1)).unwrap();
+        let error =
+            admit_over(&layout, &text("a", "{shards: 2, replicasPerShard: 2}"), "f", Some(1)).unwrap_err();
+        assert!(error.to_string().contains("changed it meanwhile"), "{error}");
+        assert_eq!(load(&layout).unwrap().unwrap().0, later);
     }
 
     #[test]
