@@ -201,6 +201,13 @@ bench-backup: build ## Measure backup and restore beside BGSAVE and an upload on
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
+.PHONY: bench-tiering
+bench-tiering: build ## Measure ten times more data than memory, beside Kvrocks (MEGABYTES=10000); needs root and micromamba
+	KV_PEER=$$(scripts/peer)
+	export KV_PEER
+	kvrocks=$$(scripts/conda kvrocks=2.14.0)/kvrocks
+	$(BIN)/kv-e2e bench tiering --kvrocks "$$kvrocks" $(if $(MEGABYTES),--megabytes $(MEGABYTES))
+
 .PHONY: bench-kind
 bench-kind: build ## Measure the faults of a cluster on kind
 	e2e/kind/cluster up

@@ -196,6 +196,18 @@ enum Bench {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
         rounds: u16,
     },
+    /// Ten times more data than memory, beside Kvrocks; and a restart beside Valkey (KV_PEER: the path of its server). Needs root.
+    Tiering {
+        /// What to measure, separated by commas.
+        #[arg(long, default_value = "keys,speed,life,collections", value_delimiter = ',')]
+        parts: Vec<peer::tiering::Part>,
+        /// The size of the data. A tenth of it is `maxmemory`.
+        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(500..))]
+        megabytes: u32,
+        /// The server of Kvrocks.
+        #[arg(long, default_value = "kvrocks")]
+        kvrocks: PathBuf,
+    },
     /// A full cache whose values shift, beside Valkey (KV_PEER: the path of its server). Needs root.
     Cache {
         /// For how long.
@@ -295,6 +307,9 @@ async fn bench(what: Bench) -> Result<(), String> {
         }
         Bench::Backup { parts, megabytes, rounds } => {
             peer::backup::measure(&parts, &megabytes, rounds.into()).await
+        }
+        Bench::Tiering { parts, megabytes, kvrocks } => {
+            peer::tiering::measure(&parts, megabytes as usize, &kvrocks).await
         }
         Bench::Cache { seconds } => {
             let blocking =

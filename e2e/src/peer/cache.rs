@@ -4,10 +4,10 @@
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::container::Container;
 use super::servers::{Program, Server};
 use super::{Bench, client, process, stats};
 use crate::cluster::{Error, Result};
@@ -37,31 +37,6 @@ const REQUESTS: usize = 25_000;
 const BATCHES: usize = 50;
 /// The bytes of an element of a collection.
 const ELEMENT: usize = 200;
-
-/// A control group with a memory limit.
-struct Container(PathBuf);
-
-impl Container {
-    /// Makes one, and puts a server into it.
-    fn around(server: &Server) -> Result<Self> {
-        let ways = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
-        let way = ways.into_iter().find(|(top, _)| Path::new(top).exists());
-        let (top, limit) =
-            way.ok_or_else(|| Error::Unexpected("this system has no control groups".to_owned()))?;
-        let group = Self(Path::new(top).join(format!("kv-bench-{}", server.pid())));
-        let made = std::fs::create_dir(&group.0)
-            .and_then(|()| std::fs::write(group.0.join(limit), CONTAINER.to_string()))
-            .and_then(|()| std::fs::write(group.0.join("cgroup.procs"), server.pid().to_string()));
-        made.map_err(|error| Error::Unexpected(format!("cannot limit memory, which takes root: {error}")))?;
-        Ok(group)
-    }
-}
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
-    }
-}
 
 /// An application that asks for keys, and writes those that are missing.
 struct Application {
@@ -180,7 +155,7 @@ fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>>
     let mut name = program.version.clone();
     for server in [&master, &replica] {
         if is_ours {
-            containers.push(Container::around(server)?);
+            containers.push(Container::around(server.pid(), CONTAINER)?);
         } else if redis::cmd("CONFIG")
             .arg(&["SET", "activedefrag", "yes"])
             .exec(&mut server.connect()?)

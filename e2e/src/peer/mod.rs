@@ -17,6 +17,7 @@ mod cache;
 mod client;
 mod commands;
 mod connections;
+mod container;
 mod latency;
 mod memory;
 mod moves;
@@ -30,6 +31,7 @@ mod sync;
 pub mod table;
 mod threads;
 pub mod throughput;
+pub mod tiering;
 
 pub use scale::Scale;
 use servers::Program;

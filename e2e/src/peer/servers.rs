@@ -164,18 +164,23 @@ impl Server {
 
     fn start_in(program: &Program, folder: TempDir, settings: &[&str]) -> Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
-        let log = folder.path().join("log");
-        let output = File::create(&log)?;
+        let output = File::create(folder.path().join("log"))?;
         let errors = output.try_clone()?;
         let process = Process::on_cores(program.cores, &program.path, |command| {
             command.args(["--port", &address.port().to_string()]).arg("--dir").arg(folder.path());
             command.args(["--io-threads", &program.io_threads.to_string()]);
             command.args(SETTINGS).args(settings).stdout(output).stderr(errors);
         })?;
+        Self::of(&program.path, process, folder, address)
+    }
+
+    /// Waits until a process serves. Its output goes to the file `log` in its folder.
+    pub(super) fn of(program: &Path, process: Process, folder: TempDir, address: SocketAddr) -> Result<Self> {
+        let log = folder.path().join("log");
         let mut server = Self { process, folder, address };
         server.serves().map_err(|problem| {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
-            failed(&program.path, &format!("{problem}; it said: {said}"))
+            failed(program, &format!("{problem}; it said: {said}"))
         })?;
         Ok(server)
     }
