@@ -86,6 +86,12 @@ impl Store {
         })
     }
 
+    /// Tells the system that a record will be read soon, so that it can begin with that.
+    pub fn will_read(&self, locator: Locator) {
+        let segment = self.0.lock().segments.get(&locator.segment).cloned();
+        segment.into_iter().for_each(|segment| segment.will_read(locator));
+    }
+
     /// The error for a record whose checksum is right, but whose bytes the caller cannot use.
     #[must_use]
     pub fn invalid(&self, locator: Locator) -> ReadError {

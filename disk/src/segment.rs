@@ -5,6 +5,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -65,6 +66,13 @@ impl Segment {
         let mut bytes = vec![0; len];
         self.file.get().ok_or(io::ErrorKind::NotFound)?.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
+    }
+
+    /// If the system refuses the advice, the read only takes longer.
+    pub(crate) fn will_read(&self, locator: Locator) {
+        if let Some(file) = self.file.get() {
+            let _ = fadvise(file, locator.offset.into(), NonZeroU64::new(locator.extent()), Advice::WillNeed);
+        }
     }
 
     pub(crate) fn checksum(&self, locator: Locator, record: &[u8]) -> [u8; 4] {

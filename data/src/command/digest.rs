@@ -5,6 +5,7 @@
 use sha1::{Digest as _, Sha1};
 
 use crate::keyspace::tier::Unreadable;
+use crate::keyspace::value::Element;
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::{At, EntryRef, Keyspace, ValueRef};
 use crate::resp::format_shortest;
@@ -51,6 +52,21 @@ impl Digest {
         };
         self.append(&kind.to_be_bytes());
         match entry.value {
+            value
+                if !matches!(value, ValueRef::Stream(_))
+                    && let Some(parted) = value.parted() =>
+            {
+                parted.each(|element| match element {
+                    Element::One(item) if matches!(value, ValueRef::List(_)) => self.append(item),
+                    Element::One(member) => self.add(member),
+                    Element::Scored(member, score) => {
+                        self.add(&Self::pair(member, format_shortest(score).as_bytes()).0)
+                    }
+                    Element::Pair(field, value) | Element::Expiring(field, value, _) => {
+                        self.add(&Self::pair(field, value).0)
+                    }
+                })
+            }
             ValueRef::Str { bytes, .. } => self.append(bytes),
             ValueRef::List(list) => list.iter().for_each(|item| self.append(&item)),
             ValueRef::Set(set) => set.iter().for_each(|member| self.add(&member)),

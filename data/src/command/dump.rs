@@ -141,5 +141,6 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     for (time, field) in hash.into_iter().flat_map(Hash::expiring) {
         ctx.effects.replicate(&[b"HPEXPIREAT", key, time.to_string().as_bytes(), b"FIELDS", b"1", field]);
     }
+    ctx.keyspace.part_key_if_outgrown(at.db, key);
     Ok(())
 }

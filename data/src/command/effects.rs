@@ -1,5 +1,6 @@
 //! What a command did to the data. Replication, the append-only file and keyspace events are based on this.
 
+use super::LongReply;
 use crate::keyspace::value::stream::Past;
 
 /// A command as a list of arguments.
@@ -64,6 +65,7 @@ pub struct Effects {
     dirty: u64,
     instead: Option<Vec<Argv>>,
     wait: Option<Box<Wait>>,
+    rest: Option<Box<LongReply>>,
     events: Vec<(usize, Box<[u8]>, Event)>,
     /// An earlier command, whose memory the next one uses again.
     spare: Vec<Argv>,
@@ -125,6 +127,16 @@ impl Effects {
     #[inline]
     pub fn take_wait(&mut self) -> Option<Box<Wait>> {
         self.wait.take()
+    }
+
+    /// Records the elements that the reply still lacks.
+    pub(super) fn defer(&mut self, rest: LongReply) {
+        self.rest = Some(Box::new(rest));
+    }
+
+    /// The elements that the reply still lacks. Only a collection in parts leaves any.
+    pub fn take_rest(&mut self) -> Option<Box<LongReply>> {
+        self.rest.take()
     }
 
     /// Number of changes.

@@ -468,7 +468,7 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
         |found: &Found<'_>| if query.store_distances { found.distance / query.unit } else { found.score };
     let members: Members = found.iter().map(|found| (score(found), found.member.into())).collect();
     let event = if form == Form::SearchStore { "geosearchstore" } else { "georadiusstore" };
-    store_members(ctx, target, event, &members);
+    store_members(ctx, target, event, &members)?;
     // A Redis knows no polygons.
     if query.polygon.is_some() && ctx.effects.dirty() > 0 || query.count.is_some() && !members.is_empty() {
         replicate_chosen(ctx, target, &members);

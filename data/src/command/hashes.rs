@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::decimal::{NoSum, sum};
 use super::field_expiry::counted_fields;
+use super::long_reply::{Form, end_with};
 use super::sample;
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
@@ -26,13 +27,16 @@ crate::commands! { DataHandler, Hash;
     "hmget" -3 [READONLY FAST MEMBER] => hmget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the values of all fields in a hash.", usage: "key field...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
-    "hgetall" 2 [READONLY] => hgetall, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
+    "hgetall" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, true),
+        keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns all fields and values in a hash.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
-    "hkeys" 2 [READONLY] => hkeys, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
+    "hkeys" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, false),
+        keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns all fields in a hash.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
-    "hvals" 2 [READONLY] => hvals, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
+    "hvals" 2 [READONLY] => |ctx, args| all_fields(ctx, args, false, true),
+        keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns all values in a hash.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "hdel" -3 [WRITE FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
@@ -123,27 +127,34 @@ fn hmget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-fn hgetall(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+/// Replies with the names of all fields, their values, or both.
+#[inline(always)] // each command gets only the code for its reply
+fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> CommandResult {
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
-    ctx.reply.map(hash.map_or(0, Unexpired::count));
-    for (field, value) in hash.into_iter().flat_map(Unexpired::iter) {
-        ctx.reply.bulk(&field);
-        ctx.reply.bulk(&value);
+    let count = hash.map_or(0, Unexpired::count);
+    if names && values {
+        ctx.reply.map(count)
+    } else {
+        ctx.reply.array(count)
     }
-    Ok(())
-}
-
-fn hkeys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
-    ctx.reply.array(hash.map_or(0, Unexpired::count));
-    hash.into_iter().flat_map(Unexpired::iter).for_each(|(field, _)| ctx.reply.bulk(&field));
-    Ok(())
-}
-
-fn hvals(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
-    ctx.reply.array(hash.map_or(0, Unexpired::count));
-    hash.into_iter().flat_map(Unexpired::iter).for_each(|(_, value)| ctx.reply.bulk(&value));
+    let Some(hash) = hash else { return Ok(()) };
+    if let Some(parted) = hash.whole().parted() {
+        let form = Form::Fields { names, values, now: hash.now() };
+        return Ok(end_with(
+            (&mut ctx.reply, ctx.effects),
+            (args.at(1), parted),
+            (0..parted.len(), false),
+            form,
+        )?);
+    }
+    hash.iter().for_each(|(field, value)| {
+        if names {
+            ctx.reply.bulk(&field);
+        }
+        if values {
+            ctx.reply.bulk(&value);
+        }
+    });
     Ok(())
 }
 

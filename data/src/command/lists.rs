@@ -1,10 +1,9 @@
 //! Lists.
 
-use either::Either;
-
 use super::data::{
     length, limit, negatable, pop_count, pop_keys, positive, resolve_index, resolve_range, timeout_ms,
 };
+use super::long_reply::{Form, end_with};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::value::{End, List};
 
@@ -217,6 +216,14 @@ fn lrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let range = resolve_range(start, stop, list.len());
     ctx.reply.array(range.len());
+    if let Some(parted) = list.parted() {
+        return Ok(end_with(
+            (&mut ctx.reply, ctx.effects),
+            (args.at(1), parted),
+            (range, false),
+            Form::Items,
+        )?);
+    }
     list.range(range).for_each(|item| ctx.reply.bulk(&item));
     Ok(())
 }
@@ -248,7 +255,7 @@ fn linsert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply.integer(0);
         return Ok(());
     };
-    let Some(pivot) = list.iter().position(|item| *item == *args.at(3)) else {
+    let Some(&pivot) = Search::FIRST.run(list, args.at(3)).first() else {
         ctx.reply.integer(-1);
         return Ok(());
     };
@@ -295,8 +302,10 @@ struct Search {
 }
 
 impl Search {
+    const FIRST: Self = Self { backwards: false, skip: 0, count: None, max_len: usize::MAX };
+
     fn parse(args: Args<'_>) -> Result<Self, CommandError> {
-        let mut search = Self { backwards: false, skip: 0, count: None, max_len: usize::MAX };
+        let mut search = Self::FIRST;
         let mut index = 3;
         while index < args.len() {
             if index + 1 >= args.len() {
@@ -322,10 +331,19 @@ impl Search {
     }
 
     fn run(&self, list: &List, item: &[u8]) -> Vec<usize> {
-        let items = if self.backwards { Either::Left(list.iter_back()) } else { Either::Right(list.iter()) };
-        let equal = items.take(self.max_len).enumerate().filter(|(_, other)| **other == *item);
-        let found = equal.map(|(index, _)| if self.backwards { list.len() - 1 - index } else { index });
-        found.skip(self.skip).take(self.count.unwrap_or(1)).collect()
+        let (mut found, mut compared, mut equal) = (Vec::new(), 0, 0);
+        list.search(if self.backwards { End::Right } else { End::Left }, |other| {
+            compared += 1;
+            if other == item {
+                equal += 1;
+                found.extend(
+                    (equal > self.skip)
+                        .then(|| if self.backwards { list.len() - compared } else { compared - 1 }),
+                );
+            }
+            compared < self.max_len && found.len() < self.count.unwrap_or(1)
+        });
+        found
     }
 }
 
@@ -357,7 +375,11 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
             Some(item)
         })?
     } else {
-        ctx.keyspace.read::<List>(at, to)?;
+        // The element must not leave its list unless the other one can take it.
+        if let Some(parted) = ctx.keyspace.read::<List>(at, to)?.and_then(List::parted) {
+            let end = if to_end == End::Left { 0 } else { parted.len() - 1 };
+            parted.touch_items(end..end + 1);
+        }
         ctx.keyspace.modify(at, from, |list: &mut List| list.pop(from_end))?
     };
     let Some(item) = item.flatten() else {

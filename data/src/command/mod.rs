@@ -27,6 +27,8 @@ mod hyperloglog;
 mod keys;
 mod lcs;
 mod lists;
+mod long_reply;
+pub mod parts;
 mod polygon;
 mod popcount;
 #[doc(hidden)]
@@ -45,6 +47,7 @@ mod zsets;
 pub use args::Args;
 pub use effects::{Effects, Event, Wait};
 pub use error::CommandError;
+pub use long_reply::LongReply;
 pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
 
 /// The result of a command. On success the reply was written; otherwise the error is the reply.

@@ -1,6 +1,7 @@
 //! Sets.
 
 use super::data::{counted, length, limit, positive};
+use super::long_reply::{Form, end_with};
 use super::sample;
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
@@ -95,6 +96,14 @@ fn srem(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn smembers(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
     ctx.reply.set(set.map_or(0, Set::len));
+    if let Some(parted) = set.and_then(Set::parted) {
+        return Ok(end_with(
+            (&mut ctx.reply, ctx.effects),
+            (args.at(1), parted),
+            (0..parted.len(), false),
+            Form::Items,
+        )?);
+    }
     set.into_iter().flat_map(Set::iter).for_each(|member| ctx.reply.bulk(&member));
     Ok(())
 }
@@ -257,6 +266,7 @@ fn store(
     combine: fn(&[Option<&Set>]) -> Set,
 ) -> CommandResult {
     let set = combine(&sets(ctx.keyspace, ctx.at(), args.from(2))?);
+    ctx.keyspace.check_reads()?;
     let (at, key) = (ctx.at(), args.at(1));
     ctx.reply.count(set.len());
     if set.is_empty() {
@@ -265,6 +275,7 @@ fn store(
         return Ok(());
     }
     ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
+    ctx.keyspace.part_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::Set(event), 1);
     Ok(())
 }

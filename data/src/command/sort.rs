@@ -68,7 +68,12 @@ impl<'a> Pattern<'a> {
                     ctx.keyspace.lapse_if_due(at, &key, std::iter::once(field));
                 }
                 let hash = ctx.keyspace.read_hash(at, &key).ok().flatten();
-                hash.and_then(|hash| hash.get(field)).map(|value| value.into())
+                let value = hash.and_then(|hash| hash.get(field)).map(|value| value.into());
+                if ctx.keyspace.tier().is_some() {
+                    ctx.keyspace.release_parts(at.db, &key);
+                    ctx.keyspace.check_reads()?;
+                }
+                value
             }
             None => ctx.keyspace.read_str(at, &key).ok().flatten().map(Into::into),
         })
@@ -259,6 +264,7 @@ fn run(ctx: &mut Ctx<'_>, args: Args<'_>, may_store: bool) -> CommandResult {
         let all = sorted.iter().flat_map(|element| options.get.iter().map(move |pattern| (pattern, element)));
         all.map(|(pattern, element)| pattern.follow(ctx, element)).collect::<Result<_, _>>()?
     };
+    ctx.keyspace.check_reads()?;
     match options.store {
         Some(target) => store(ctx, target, shown),
         None => {
@@ -280,6 +286,7 @@ fn store(ctx: &mut Ctx<'_>, target: &[u8], items: Vec<Option<Element>>) {
     let mut list = List::default();
     items.iter().for_each(|item| list.push(End::Right, item.as_deref().unwrap_or_default()));
     ctx.keyspace.insert(at, target, list.into(), Expire::Never);
+    ctx.keyspace.part_key_if_outgrown(at.db, target);
     ctx.changed(target, Event::List("sortstore"), items.len());
 }
 

@@ -261,7 +261,7 @@ fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Pur
     let mut members: Vec<_> = scores.into_iter().map(|(member, score)| (score, member)).collect();
     match purpose {
         Purpose::Count => ctx.reply.count(members.len()),
-        Purpose::Store => store_members(ctx, args.at(1), operation.event(), &members),
+        Purpose::Store => store_members(ctx, args.at(1), operation.event(), &members)?,
         Purpose::Show => {
             members.sort_by(|a, b| ZSet::order((a.0, &a.1), (b.0, &b.1)));
             reply_members(ctx, &members, options.with_scores);

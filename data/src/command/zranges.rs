@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::data::resolve_range;
+use super::long_reply::{Form, end_with};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
 use crate::keyspace::value::{Kind, ZSet};
@@ -296,18 +297,50 @@ pub(super) fn store_members<T: AsRef<[u8]>>(
     key: &[u8],
     event: &'static str,
     members: &[(f64, T)],
-) {
+) -> CommandResult {
+    ctx.keyspace.check_reads()?;
     let at = ctx.at();
     ctx.reply.count(members.len());
     if members.is_empty() {
         let removed = ctx.keyspace.remove(at, key);
         ctx.changed(key, Event::DEL, usize::from(removed));
-        return;
+        return Ok(());
     }
     let mut set = ZSet::default();
     members.iter().for_each(|(score, member)| _ = set.set(member.as_ref(), *score));
     ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);
+    ctx.keyspace.part_key_if_outgrown(at.db, key);
     ctx.changed(key, Event::SortedSet(event), 1);
+    Ok(())
+}
+
+/// Reads the first parts that a command of this module needs. `None` for other commands.
+pub(super) fn touch(name: &str, args: Args<'_>, set: &ZSet) -> Option<()> {
+    let by = if name.ends_with("score") || name == "zcount" {
+        By::Score
+    } else if name.contains("lex") {
+        By::Lex
+    } else {
+        By::Rank
+    };
+    let query = match name {
+        "zrange" => Query::parse(args, 2, None, None, false),
+        "zcount" | "zlexcount" => {
+            return Bounds::parse(by, args, 2, 3).ok().map(|bounds| _ = bounds.positions(set, false));
+        }
+        _ if name.starts_with("zrangeby") || name.starts_with("zremrange") => {
+            Query::parse(args, 2, Some(by), Some(false), false)
+        }
+        _ if name.starts_with("zrevrange") => Query::parse(args, 2, Some(by), Some(true), false),
+        _ => return None,
+    };
+    let (query, parted) = query.ok().zip(set.parted())?;
+    set.each(query.positions(set), query.reverse, |_, member| {
+        if name.starts_with("zrem") {
+            parted.touch(member);
+        }
+    });
+    Some(())
 }
 
 fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>) -> CommandResult {
@@ -317,7 +350,16 @@ fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>
         return Ok(());
     };
     let (positions, reply) = (query.positions(set), &mut ctx.reply);
-    match Layout::begin(reply, positions.len(), query.with_scores) {
+    let layout = Layout::begin(reply, positions.len(), query.with_scores);
+    if let Some(parted) = set.parted() {
+        return Ok(end_with(
+            (reply, ctx.effects),
+            (args.at(1), parted),
+            (positions, query.reverse),
+            Form::Members(layout),
+        )?);
+    }
+    match layout {
         Layout::Names => set.each(positions, query.reverse, |_, member| reply.bulk(member)),
         layout => set.each(positions, query.reverse, |score, member| layout.write(reply, score, member)),
     }
@@ -326,8 +368,7 @@ fn show(ctx: &mut Ctx<'_>, args: Args<'_>, by: Option<By>, reverse: Option<bool>
 
 fn zrangestore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let members = Query::parse(args, 3, None, None, true)?.run(ctx, args.at(2))?;
-    store_members(ctx, args.at(1), "zrangestore", &members);
-    Ok(())
+    store_members(ctx, args.at(1), "zrangestore", &members)
 }
 
 fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {

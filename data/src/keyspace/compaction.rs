@@ -75,6 +75,12 @@ impl Mover<'_> {
         if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
+    /// Counts a visit that has moved nothing.
+    pub(super) fn pass(&mut self, bytes: usize) -> Progress {
+        self.left = self.left.saturating_sub(bytes);
+        self.go_on()
+    }
+
     /// Visits the items from `*at` on, and leaves there the next one.
     pub(super) fn each<T>(
         &mut self,

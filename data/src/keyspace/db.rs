@@ -177,13 +177,18 @@ impl Db {
         key: &[u8],
         change: impl FnOnce(&mut Value) -> R,
     ) -> Option<R> {
-        if self.accounts.is_some() {
+        let has_accounts = self.accounts.is_some();
+        if has_accounts {
             self.make_dirty(address.slot, place);
+            self.count_parts(address.slot, place, -1);
         }
         let change = |value: &mut Value| (value.first_expiry(), change(value), value.first_expiry());
         let (before, result, after) =
             self.change(seen, address.slot, |table, watch| table.change_object(watch, place, change))??;
         self.hashes.change(key, before, after);
+        if has_accounts {
+            self.count_parts(address.slot, place, 1);
+        }
         Some(result)
     }
 
@@ -202,6 +207,7 @@ impl Db {
         }
         if let NewValue::Object(value) = &value {
             self.hashes.change(key, 0, value.first_expiry());
+            value.parted().into_iter().for_each(|parted| self.count_new_parts(address.slot, parted));
         }
         self.change(seen, address.slot, |table, watch| {
             table.insert(watch, address.hash, found, key, value, meta)
@@ -279,6 +285,7 @@ impl Db {
         }
         if self.accounts.is_some() {
             self.give_up_record(address.slot, place);
+            self.count_parts(address.slot, place, -1);
         }
     }
 

@@ -45,15 +45,29 @@ impl Keyspace {
             .and_then(|db| db.slot(address.slot)?.object(place))
             .and_then(T::of)
             .ok_or(WrongType)?;
+        let is_tiered = self.tier.is_some();
+        if is_tiered {
+            self.check_reads()?;
+        }
         if is_told {
             self.watches.touch(at.db, key, Change::Written);
         }
         let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
         let changed = db.change_object(seen, address, place, key, |value| {
-            let result = T::of_mut(value).map(change);
-            (result, value.is_empty_collection())
+            let begun = is_tiered.then(|| (value.memory(), value.begin_change()));
+            let mut result = T::of_mut(value).map(change);
+            let before = begun.map(|(memory, newest)| {
+                if !value.end_change(newest) {
+                    result = None;
+                }
+                memory
+            });
+            (result, value.is_empty_collection(), before)
         });
-        let (result, empty) = changed.ok_or(WrongType)?;
+        let (result, empty, before) = changed.ok_or(WrongType)?;
+        if let Some(before) = before.filter(|_| !empty) {
+            self.part_changed(at.db, address, place, before);
+        }
         if empty && let Some((db, seen)) = self.writable(at.db) {
             let gone = db.remove(seen, address, place);
             if is_told {
@@ -76,10 +90,12 @@ impl Keyspace {
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<R, WrongType> {
         let Some(found) = self.use_place(at, key) else {
+            self.check_reads()?;
             let mut value = T::default();
             let result = change(&mut value);
-            let value = value.into_value();
+            let mut value = value.into_value();
             if !value.is_empty_collection() {
+                self.part_if_outgrown(&mut value);
                 self.insert(at, key, value, Expire::Never);
             }
             return Ok(result);

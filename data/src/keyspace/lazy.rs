@@ -62,7 +62,7 @@ impl Garbage {
     fn is_worth_a_thread(&self) -> bool {
         match self {
             Self::Value(value) => value.blocks() > WORTH_A_THREAD,
-            Self::Db(db) => db.len() > WORTH_A_THREAD,
+            Self::Db(db) => db.len() > WORTH_A_THREAD || db.accounts.is_some(),
         }
     }
 }
@@ -88,6 +88,7 @@ impl Freer {
     pub(super) fn value(&mut self, value: Option<Value>, lazily: bool) {
         // A value that is still being shown in parts goes to the owner of the `Part` instead.
         if let Some(value) = value.and_then(Value::removed) {
+            let lazily = lazily || value.parted().is_some();
             self.free(Garbage::Value(value), lazily);
         }
     }

@@ -133,6 +133,8 @@ pub struct Keyspace {
     /// Changes when keys begin to go to other slots; 0 if they never did.
     stamp: u8,
     tier: Option<tier::Tier>,
+    /// Set during a command, if there is a disk.
+    running: Option<tier::Running>,
     /// See [`Keyspace::take_wanted`].
     wanted: Vec<(usize, Box<[u8]>)>,
 }
@@ -180,6 +182,7 @@ impl Keyspace {
             is_regrouping: false,
             stamp: 0,
             tier: None,
+            running: None,
             wanted: Vec::new(),
         }
     }
@@ -236,7 +239,8 @@ impl Keyspace {
     /// Bytes that keys and values take. What the allocator adds is not counted.
     #[must_use]
     pub fn used_memory(&self) -> usize {
-        self.dbs.iter().flatten().map(|db| db.memory()).sum()
+        let parts = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
+        self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>() + parts
     }
 
     /// Sets what happens to expired keys.
@@ -605,7 +609,7 @@ impl Keyspace {
         self.db(db).and_then(|db| db.slot(slot)).map_or(0, |table| table.memory())
     }
 
-    /// Bytes of the values of a slot that are only on disk.
+    /// Bytes of the values of a slot that are only on disk, or in parts.
     #[must_use]
     pub fn slot_cold_bytes(&self, db: usize, slot: Slot) -> usize {
         self.db(db).map_or(0, |db| db.cold_bytes(slot))

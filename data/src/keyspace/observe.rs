@@ -58,7 +58,12 @@ impl Keyspace {
     }
 
     /// Changes the taps of a value. That is no write, so the observer is not told.
-    fn change_unseen<R>(&mut self, db: usize, key: &[u8], change: impl FnOnce(&mut Value) -> R) -> Option<R> {
+    pub(super) fn change_unseen<R>(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        change: impl FnOnce(&mut Value) -> R,
+    ) -> Option<R> {
         let (address, place, _) = self.locate(db, key)?;
         self.db_mut(db)?.slot_mut(address.slot)?.page_mut(place.page)?.change_object(place.index, change)
     }

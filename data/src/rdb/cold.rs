@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use kv_disk::Pin;
 
 use super::spool::Spool;
-use super::{Aux, RdbWriter, opcode};
+use super::{Aux, PartedValue, RdbWriter, opcode};
 use crate::keyspace::{EntryRef, Keyspace, Stub};
 
 /// The values on disk that one snapshot has met.
@@ -19,6 +19,8 @@ enum Way {
         pin: Pin,
         segments: HashSet<u32>,
         end: Option<u64>,
+        /// Without records of parts the file must not depend on the disk, which may be on its way out.
+        names_parts: bool,
     },
     Read(Spool),
 }
@@ -29,7 +31,12 @@ impl ColdValues {
     pub fn of(keyspace: &Keyspace, aux: &Aux, writer: &RdbWriter) -> Option<Self> {
         let pin = keyspace.store()?.pin();
         Some(Self(match aux.aof_base {
-            true => Way::Named { pin, segments: HashSet::new(), end: None },
+            true => Way::Named {
+                pin,
+                segments: HashSet::new(),
+                end: None,
+                names_parts: keyspace.tier()?.parts.totals().records > 0,
+            },
             false => Way::Read(Spool::new(pin, writer.aside())),
         }))
     }
@@ -53,6 +60,12 @@ impl ColdValues {
             Way::Read(_) => return false,
         }
         true
+    }
+
+    /// The value of an entry, if it is in parts. The caller writes it before [`ColdValues::finish`].
+    #[must_use]
+    pub fn parted(&self, writer: &RdbWriter, db: usize, entry: &EntryRef<'_>) -> Option<PartedValue> {
+        PartedValue::of(writer, db, entry, matches!(self.0, Way::Named { names_parts: true, .. }))
     }
 
     /// Goes on after the last entry. Returns whether the snapshot has all values now.

@@ -162,7 +162,7 @@ fn read(source: &mut Source<&mut &[u8]>, version: u16) -> Result<Value, RdbError
     }
     let value = match first {
         kind::STRING => source.string(&mut text).map(|()| Value::string(&text)),
-        kind => collection(source, (kind, version), &[], &mut text, &mut Builder::default()),
+        kind => collection(source, (kind, version), &[], &mut text, (&mut Builder::default(), &mut None)),
     };
     value.map_err(|error| error.kind)
 }

@@ -8,6 +8,7 @@
 
 use std::io::BufRead;
 
+use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
@@ -80,6 +81,7 @@ pub(super) fn hash<R: BufRead>(
     kind: u8,
     text: &mut Vec<u8>,
     mut hash: Hash,
+    growth: &mut Growth<'_>,
 ) -> Result<Option<Hash>, RdbError> {
     let earliest = if kind == kind::HASH_2 { 0 } else { u64::from_le_bytes(source.array()?) };
     if kind == kind::HASH_LISTPACK_EX {
@@ -99,6 +101,7 @@ pub(super) fn hash<R: BufRead>(
             return Ok(None);
         }
         hash.set_expiring(&field, text, time.map_or(0, |time| time.max(1)));
+        tell_growth(growth, &mut hash);
     }
     Ok(Some(hash))
 }

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::io::{self, BufRead};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kv_core::slot::Slot;
@@ -58,7 +59,16 @@ pub fn load_after(
     let (strings, bytes, segments, spilling) = Default::default();
     let mut loader = Loader { keyspace, at, strings, bytes, began, keys: 0, segments, spilling, floor: 0 };
     let mut prepare = Some(prepare);
-    let aux = read_all(input, |found| match found {
+    let parts = loader.keyspace.tier().map(|tier| Arc::clone(&tier.parts));
+    let failures = parts.as_ref().map(|parts| (parts, parts.failures()));
+    let aux = read_all(input, parts.as_ref(), |found| match found {
+        Found::Growing(value) => {
+            if let Some((error, _)) = failures.and_then(|(parts, before)| parts.failure_since(before)) {
+                return Err(RdbErrorKind::Io(io::Error::other(error)));
+            }
+            value.into_iter().for_each(|value| loader.keyspace.part_if_outgrown(value));
+            loader.make_room()
+        }
         Found::Item(item) => {
             prepare.take().map_or(Ok(()), |prepare| prepare(item.aux)).map_err(RdbErrorKind::Io)?;
             loader.insert(item)

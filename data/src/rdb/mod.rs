@@ -11,6 +11,7 @@ mod load;
 mod lzf;
 pub mod pace;
 mod packed;
+mod parted;
 mod reader;
 pub(crate) mod record;
 mod redis_blooms;
@@ -33,6 +34,7 @@ pub use cold::ColdValues;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{Loaded, load, load_after};
+pub use parted::PartedValue;
 pub use reader::{Content, Item, read};
 pub use redis_blooms::bloom_header;
 pub(crate) use redis_blooms::bloom_of_header;
@@ -85,6 +87,8 @@ mod opcode {
     pub const SEGMENT: u8 = 224;
     /// Our own, likewise: a key and its stub.
     pub const COLD_KEY: u8 = 225;
+    /// Our own, likewise: a key and its parts.
+    pub const PARTED_KEY: u8 = 226;
     /// In the dialect of Redis.
     pub const KEY_META: u8 = 243;
     /// In the dialect of Valkey.

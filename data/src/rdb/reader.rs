@@ -1,14 +1,16 @@
 //! Reads a snapshot item by item. All bytes are checked; an error contains the offset of the first invalid one.
 
 use std::io::BufRead;
+use std::sync::Arc;
 
 use kv_core::id::Epoch;
 
 use super::source::Source;
 use super::{
     Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, fields, kind, opcode,
-    packed, streams,
+    packed, parted, streams,
 };
+use crate::keyspace::tier::Parts;
 use crate::keyspace::value::{End, Hash, Kind, List, Set, Shape, Value, ZSet};
 use crate::keyspace::{EntryRef, Stub, Usage, ValueRef};
 
@@ -62,7 +64,7 @@ pub fn read(
     input: impl BufRead,
     mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
-    read_all(input, |found| if let Found::Item(item) = found { show(item) } else { Err(NO_DISK) })
+    read_all(input, None, |found| if let Found::Item(item) = found { show(item) } else { Err(NO_DISK) })
 }
 
 /// The error for a snapshot that names values on disk, where there are none.
@@ -72,13 +74,37 @@ pub(super) const NO_DISK: RdbErrorKind =
 /// What a snapshot holds.
 pub(super) enum Found<'a> {
     Item(Item<'a>),
-    Segment { number: u64, id: u64 },
-    Cold { db: u64, key: &'a [u8], stub: Stub, expire_at: u64, usage: Option<Usage> },
+    Segment {
+        number: u64,
+        id: u64,
+    },
+    /// A collection that is being read has grown. Its elements so far may be put into parts.
+    Growing(Option<&'a mut Value>),
+    Cold {
+        db: u64,
+        key: &'a [u8],
+        stub: Stub,
+        expire_at: u64,
+        usage: Option<Usage>,
+    },
 }
 
-/// Like [`read`], for a snapshot that may name values on disk.
+/// Is told whenever a collection that is being read has grown.
+pub(super) type Growth<'a> = Option<&'a mut dyn FnMut(&mut Value)>;
+
+/// Tells of the growth of a collection of a known type.
+pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
+    if let Some(tell) = growth {
+        let mut value = std::mem::take(typed).into_value();
+        tell(&mut value);
+        *typed = T::of_mut(&mut value).map(std::mem::take).unwrap_or_default();
+    }
+}
+
+/// Like [`read`], for a snapshot that may name values on disk. Only with `parts` is growth shown.
 pub(super) fn read_all(
     input: impl BufRead,
+    parts: Option<&Arc<Parts>>,
     mut show: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut source = Source::new(input);
@@ -120,6 +146,14 @@ pub(super) fn read_all(
                 show(Found::Cold { db, key: &key, stub, expire_at, usage })
                     .map_err(|kind| source.error(kind))?;
             }
+            opcode::PARTED_KEY if aux.aof_base => {
+                source.string(&mut key)?;
+                let parts = parts.ok_or_else(|| source.error(NO_DISK))?;
+                let content = Content::Collection(parted::read(&mut source, parts, &mut show)?);
+                let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                show(Found::Item(Item { db, key: &key, content, expire_at, usage, aux: &aux }))
+                    .map_err(|kind| source.error(kind))?;
+            }
             opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
                 skip(&mut source, opcode)?;
                 aux.left_out += u32::from(opcode == opcode::MODULE_AUX);
@@ -130,13 +164,21 @@ pub(super) fn read_all(
                     source.string(&mut text)?;
                     Content::Text(&text)
                 } else {
-                    Content::Collection(collection(
-                        &mut source,
-                        (kind, version),
-                        &key,
-                        &mut text,
-                        &mut builder,
-                    )?)
+                    let mut outcome = Ok(());
+                    let mut tell = |value: &mut Value| {
+                        if outcome.is_ok() {
+                            outcome = show(Found::Growing(Some(value)));
+                        }
+                        if outcome.is_err() {
+                            // The rest is read and dropped, because there is no room for it.
+                            *value = Value::string(b"");
+                        }
+                    };
+                    let growth = &mut parts.map(|_| &mut tell as _);
+                    let value =
+                        collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
+                    outcome.map_err(|kind| source.error(kind))?;
+                    Content::Collection(value?)
                 };
                 let item = Item { db, key: &key, content, expire_at, usage: usage.take(), aux: &aux };
                 expire_at = 0;
@@ -292,7 +334,7 @@ pub(super) fn collection<R: BufRead>(
     (kind, version): (u8, u16),
     key: &[u8],
     text: &mut Vec<u8>,
-    builder: &mut Builder,
+    (builder, growth): (&mut Builder, &mut Growth<'_>),
 ) -> Result<Value, RdbError> {
     let corrupt =
         |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
@@ -307,7 +349,7 @@ pub(super) fn collection<R: BufRead>(
         }
         _ if fields::is_expiring(kind, version) => {
             let empty = Hash::of_mut(&mut builder.empty::<Hash>()).map(std::mem::take).unwrap_or_default();
-            let hash = fields::hash(source, kind, text, empty)?;
+            let hash = fields::hash(source, kind, text, empty, growth)?;
             return hash
                 .map(Value::from)
                 .ok_or_else(|| corrupt(source, "the fields and their times do not fit"));
@@ -315,7 +357,7 @@ pub(super) fn collection<R: BufRead>(
         kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5
             if kind <= kind::STREAM_3 || Dialect::of(version) == Dialect::Redis =>
         {
-            let stream = streams::stream(source, kind, text)?;
+            let stream = streams::stream(source, kind, text, growth)?;
             return stream
                 .map(Value::from)
                 .ok_or_else(|| corrupt(source, "the parts of a stream do not fit"));
@@ -328,11 +370,14 @@ pub(super) fn collection<R: BufRead>(
         kind::ZSET | kind::ZSET_2 | kind::ZSET_ZIPLIST | kind::ZSET_LISTPACK => builder.empty::<ZSet>(),
         _ => return Err(source.error(RdbErrorKind::UnsupportedType { key: shown(key), kind })),
     };
-    let mut add = |entry: &[u8]| builder.add(&mut value, entry);
+    let mut add = |entry: &[u8]| {
+        builder.add(&mut value, entry);
+        growth.iter_mut().for_each(|tell| tell(&mut value));
+    };
     let read = match kind {
         kind::LIST | kind::SET => entries(source, 1, text, add)?,
         kind::HASH => entries(source, 2, text, add)?,
-        kind::ZSET | kind::ZSET_2 => zset(source, kind, text, &mut value)?,
+        kind::ZSET | kind::ZSET_2 => zset(source, kind, text, &mut value, growth)?,
         kind::LIST_QUICKLIST => quicklist(source, false, text, add)?,
         kind::LIST_QUICKLIST_2 => quicklist(source, true, text, add)?,
         _ => {
@@ -377,6 +422,7 @@ fn zset<R: BufRead>(
     kind: u8,
     text: &mut Vec<u8>,
     value: &mut Value,
+    growth: &mut Growth<'_>,
 ) -> Result<Option<()>, RdbError> {
     for _ in 0..source.length()? {
         source.string(text)?;
@@ -386,6 +432,7 @@ fn zset<R: BufRead>(
         };
         let (Some(score), Value::ZSet(zset)) = (score, &mut *value) else { return Ok(None) };
         zset.set(text, score);
+        growth.iter_mut().for_each(|tell| tell(value));
     }
     Ok(Some(()))
 }

@@ -65,7 +65,8 @@ pub(crate) fn decode(locator: Locator, record: &[u8]) -> Option<Value> {
     };
     let (kind, elements) = rest.split_first()?;
     let (source, builder) = (&mut Source::new(elements), &mut Builder::shaped(shape));
-    let mut value = collection(source, (*kind, FIRST_OF_VALKEY), &[], &mut Vec::new(), builder).ok()?;
+    let mut value =
+        collection(source, (*kind, FIRST_OF_VALKEY), &[], &mut Vec::new(), (builder, &mut None)).ok()?;
     shape.after_elements(&mut value);
     Some(value)
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
+use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{RdbError, kind};
@@ -78,6 +79,7 @@ pub(super) fn stream<R: BufRead>(
     source: &mut Source<R>,
     kind: u8,
     text: &mut Vec<u8>,
+    growth: &mut Growth<'_>,
 ) -> Result<Option<Stream>, RdbError> {
     let mut stream = Stream::default();
     for _ in 0..source.length()? {
@@ -88,6 +90,7 @@ pub(super) fn stream<R: BufRead>(
         if !stream.load_node(id, text.as_slice().into()) {
             return Ok(None);
         }
+        tell_growth(growth, &mut stream);
     }
     let (len, last) = (source.length()?, id(source)?);
     let mut marks = Marks { last, added: len, ..Marks::default() };

@@ -100,6 +100,9 @@ impl Piece {
         if !matches!(value, ValueRef::Str { .. } | ValueRef::Stream(_) | ValueRef::Bloom(_)) {
             self.length(value.elements());
         }
+        if let Some(parted) = value.parted().filter(|_| !matches!(value, ValueRef::Stream(_))) {
+            return parted.each(|element| layout.write(self, element));
+        }
         match value {
             ValueRef::Str { bytes, .. } => self.string(bytes),
             ValueRef::List(value) => value.iter().for_each(|item| self.element(Element::One(&item))),

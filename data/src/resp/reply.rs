@@ -68,7 +68,7 @@ impl<'a> Reply<'a> {
     }
 
     #[inline]
-    fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.out.len() > self.limit
     }
 

@@ -185,6 +185,14 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) 
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {
             for entry in keyspace.slot_entries(db, slot) {
+                if let Some(mut value) = cold.as_ref().and_then(|cold| cold.parted(&writer, db, &entry)) {
+                    while !value.step(&mut writer).map_err(io::Error::other)? {
+                        if writer.pending() >= PIECE {
+                            file.write(writer.take(), false)?;
+                        }
+                    }
+                    continue;
+                }
                 match entry.stub().zip(cold.as_mut()) {
                     Some((stub, cold)) => _ = cold.add(&mut writer, db, &entry, stub),
                     None => writer.entry(db, &entry),

@@ -4,7 +4,7 @@
 //! visited yet, it serialises that page at once. So the snapshot contains exactly the data of the moment at which it
 //! began, and a write waits for one page at most. Large collections and long strings are serialised in parts, one value
 //! after the other. The bytes of one key must follow each other, so other pages are kept aside meanwhile. Values that are
-//! only on disk follow at the end.
+//! only on disk, or kept in parts, follow at the end.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use kv_core::slot::Slot;
 
 use super::pace;
-use super::rdb::{Aux, ColdValues, Layout, Piece, RdbWriter, bloom_blocks};
+use super::rdb::{Aux, ColdValues, Layout, PartedValue, Piece, RdbWriter, bloom_blocks};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Part, Stream, Tap};
 use crate::keyspace::{EntryRef, Keyspace, Page, Showing, WriteObserver};
@@ -62,6 +62,8 @@ struct Walk {
     keys: u64,
     /// `None` if the keyspace has no disk, and after the end.
     cold: Option<ColdValues>,
+    /// Copies of the collections in parts of visited pages. They follow the last page, so nothing is kept aside for them.
+    parted: VecDeque<PartedValue>,
     /// Why values on disk were not to be had.
     disk_error: Option<String>,
 }
@@ -137,8 +139,20 @@ impl Walker {
         let (parts, aside) = (VecDeque::new(), None);
         let (began, state) = (Instant::now(), Ok(false));
         let (cold, disk_error) = (ColdValues::of(keyspace, aux, &writer), None);
-        let walk =
-            Walk { writer, db: 0, slot: 0, page: 0, parts, aside, state, began, keys: 0, cold, disk_error };
+        let walk = Walk {
+            writer,
+            db: 0,
+            slot: 0,
+            page: 0,
+            parts,
+            aside,
+            state,
+            began,
+            keys: 0,
+            cold,
+            parted: VecDeque::new(),
+            disk_error,
+        };
         let walk = Arc::new(Mutex::new(walk));
         // This drops the observer of an earlier snapshot, which aborts that snapshot.
         drop(keyspace.observe(Some(Box::new(Observer(Arc::clone(&walk))))));
@@ -213,6 +227,10 @@ impl Walk {
                 self.step_part(keyspace);
                 continue;
             }
+            if self.db >= keyspace.databases() && !self.parted.is_empty() {
+                self.step_parted(keyspace);
+                continue;
+            }
             if self.db >= keyspace.databases() {
                 match self.cold.as_mut().map_or(Ok(true), |cold| cold.finish(&mut self.writer)) {
                     Ok(false) if self.is_due() => continue,
@@ -258,10 +276,14 @@ impl Walk {
     /// Serialises the entries of a page. Large values are added to `parts`.
     fn visit(&mut self, db: usize, page: &mut Page) {
         let writer = self.aside.as_mut().unwrap_or(&mut self.writer);
-        let (parts, keys, cold) = (&mut self.parts, &mut self.keys, &mut self.cold);
+        let (parts, parted, keys, cold) = (&mut self.parts, &mut self.parted, &mut self.keys, &mut self.cold);
         page.show_with_stubs(|entry, stub, showing| {
             *keys += 1;
             if stub.zip(cold.as_mut()).is_some_and(|(stub, cold)| cold.add(writer, db, entry, stub)) {
+                return None;
+            }
+            if let Some(value) = cold.as_ref().and_then(|cold| cold.parted(writer, db, entry)) {
+                parted.push_back(value);
                 return None;
             }
             let (rest, tap) = match showing {
@@ -299,10 +321,25 @@ impl Walk {
         }
     }
 
+    /// Continues with the first collection that is kept in parts.
+    fn step_parted(&mut self, keyspace: &mut Keyspace) {
+        match self.parted.front_mut().map(|value| value.step(&mut self.writer)) {
+            Some(Ok(true)) => {
+                self.parted.pop_front().into_iter().for_each(|value| keyspace.release(value.into_value()))
+            }
+            Some(Err(error)) => {
+                self.disk_error = Some(error.to_string());
+                self.abort(Aborted::Lost);
+            }
+            _ => {}
+        }
+    }
+
     fn abort(&mut self, why: Aborted) {
         if self.state == Ok(false) {
             self.state = Err(why);
             self.parts.clear();
+            self.parted.clear();
             (self.aside, self.cold) = (None, None);
         }
     }

@@ -10,7 +10,7 @@
 //!
 //! A file system that fails is as a machine that crashes: what was not synced is lost, too.
 //!
-//! With tiering, the values of each command go to the disk, and compaction moves those that stay.
+//! With tiering, the values of each command go to the disk, collections in parts, and compaction moves those that stay.
 //!
 //! `KV_CRASH_ROUNDS` sets how often it is killed, `SEED` replays the choices (not the scheduling).
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -313,6 +313,7 @@ fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut bal
     }
     if ballast.is_some() {
         args.extend(ALL_COLD);
+        args.extend(tiering::IN_PARTS);
         args.extend(["--kv-tiering-volume-size", "16mb"]);
     }
     let mut node = Process::node(&args);

@@ -51,6 +51,20 @@ const BATCH: usize = 50;
 /// With these the values of each command go to the disk after it.
 const ALL_COLD: [&str; 6] = ["--kv-tiering", "yes", "--kv-tiering-all-cold", "yes", "--maxmemory", "4gb"];
 
+/// With these, too, even the smallest collections are in parts: they get no small encoding.
+const IN_PARTS: [&str; 10] = [
+    "--hash-max-listpack-entries",
+    "0",
+    "--set-max-intset-entries",
+    "0",
+    "--set-max-listpack-entries",
+    "0",
+    "--zset-max-listpack-entries",
+    "0",
+    "--list-max-listpack-size",
+    "1",
+];
+
 /// How many earlier commands are kept, and how many of those on the same keys are shown with a difference.
 const HISTORY: (usize, usize) = (2000, 8);
 
@@ -329,6 +343,15 @@ fn replies_are_those_of_redis_with_all_values_on_disk() {
     let start = |protocol, _| Subject::start(env!("CARGO_BIN_EXE_kv-node"), &ALL_COLD, protocol);
     let Subject::Program(mut node) = compare(Protocol::Resp2, 4000, start) else { panic!("no program") };
     assert!(node.number("tiering_reads") > 0);
+}
+
+#[test]
+fn replies_are_those_of_redis_with_all_collections_in_parts() {
+    let start = |protocol, _| {
+        Subject::start(env!("CARGO_BIN_EXE_kv-node"), &[&ALL_COLD[..], &IN_PARTS].concat(), protocol)
+    };
+    let Subject::Program(mut node) = compare(Protocol::Resp3, 4000, start) else { panic!("no program") };
+    assert!(node.number("tiering_keys_in_parts") > 0);
 }
 
 /// Whether the row of a command says that this request needs the value of a key. Subcommands count as if they did.

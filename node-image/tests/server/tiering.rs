@@ -2,6 +2,7 @@
 
 mod commands;
 mod faults;
+mod parts;
 mod restarts;
 mod space;
 
@@ -10,7 +11,7 @@ use redis::Value;
 use crate::support::content::{LATER, assert_same, content, fill};
 use crate::support::tiering::{
     ALL_COLD, KEYS, MAXMEMORY, TIERED, VALUE_LEN, bytes_of_segments, check, configure, delete, digest, key,
-    number, until_all_cold, until_within_maxmemory, write,
+    number, on_disk, until_all_cold, until_within_maxmemory, write,
 };
 use crate::support::wire::{Wire, transcript};
 use crate::support::{Process, until};
@@ -76,8 +77,7 @@ fn every_type_comes_back_as_it_was() {
             .collect::<Vec<_>>()
     };
     let collections = ask(&plain, "TYPE").iter().filter(|line| !line.ends_with("+string")).count() as u64;
-    let cool =
-        || until("the collections are on disk", || number(&node, "tiering_cold_keys") >= collections + 2);
+    let cool = || until("the collections are on disk", || on_disk(&node) >= collections + 2);
     cool();
     assert_eq!(ask(&node, "TYPE"), ask(&plain, "TYPE"));
     assert_eq!(ask(&node, "OBJECT ENCODING"), ask(&plain, "OBJECT ENCODING"));

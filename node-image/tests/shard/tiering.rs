@@ -6,8 +6,8 @@ use crate::support::content::fill;
 use crate::support::pair::Pair;
 use crate::support::shard::Shard;
 use crate::support::tiering::{
-    ALL_COLD, KEYS, MAXMEMORY, TIERED, VALUE_LEN, check, configure, damage, digest, key, number,
-    until_all_cold, until_within_maxmemory, write,
+    ALL_COLD, ELEMENTS, KEYS, LARGE, MAXMEMORY, TIERED, VALUE_LEN, check, configure, damage, digest, element,
+    fill_large, key, number, until_all_cold, until_within_maxmemory, write,
 };
 use crate::support::{Process, Run, until};
 
@@ -110,4 +110,32 @@ fn a_replica_that_cannot_read_a_value_gets_the_data_anew() {
     until("it asks for all data", || master.info("sync_full") == "2");
     until_in_step(&replica, &master);
     assert_eq!(digest(&replica), digest(&master));
+}
+
+#[test]
+fn collections_larger_than_memory_reach_a_replica_while_they_change() {
+    let master = Process::node(&[&TIERED[..], &AT_ONCE].concat());
+    fill_large(&master, 0..ELEMENTS);
+    let replica = Process::node(&[&TIERED[..], &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
+    fill_large(&master, ELEMENTS..ELEMENTS + 100);
+    until_in_step(&replica, &master);
+    assert_eq!(digest(&replica), digest(&master));
+    assert_eq!(number(&replica, "tiering_keys_in_parts"), LARGE.len() as u64);
+    let peak = number(&replica, "used_memory_peak");
+    assert!(peak <= MAXMEMORY * 3 / 2, "{peak} bytes were used to load it");
+}
+
+#[test]
+fn collections_larger_than_memory_move_with_their_slot() {
+    let mut pair = Pair::with(&TIERED);
+    fill_large(&pair.nodes[0], 0..ELEMENTS);
+    let (usage, before) = (pair.nodes[0].report().usage, digest(&pair.nodes[0]));
+    assert!(usage.data_bytes >= (LARGE.len() * ELEMENTS * element(0).len()) as u64, "{usage:?}");
+
+    pair.move_slots(&std::iter::once(key_slot(LARGE[0].as_bytes())).collect());
+    let [source, target] = &pair.nodes;
+    assert_eq!(digest(target), before);
+    assert_eq!(number(target, "tiering_keys_in_parts"), LARGE.len() as u64);
+    until_within_maxmemory(target);
+    until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
 }

@@ -94,11 +94,14 @@ pub fn digest(node: &Process) -> String {
     node.run(&["DEBUG", "DIGEST"]).unwrap()
 }
 
+/// The number of keys whose values are on disk, whole or in parts.
+pub fn on_disk(node: &Process) -> u64 {
+    number(node, "tiering_cold_keys") + number(node, "tiering_keys_in_parts")
+}
+
 /// Waits until no key of database 0 has its value in memory.
 pub fn until_all_cold(node: &Process) {
-    until("all values are on disk", || {
-        number(node, "tiering_cold_keys") == node.run::<u64>(&["DBSIZE"]).unwrap()
-    });
+    until("all values are on disk", || on_disk(node) == node.run::<u64>(&["DBSIZE"]).unwrap());
 }
 
 pub fn until_within_maxmemory(node: &Process) {
@@ -131,4 +134,46 @@ pub fn damage(node: &Process, n: usize, version: usize) {
         file.sync_all().unwrap();
     }
     assert!(copies > 0, "no segment has {}", key(n));
+}
+
+/// With [`ALL_COLD`], these have even the smallest collections in parts: they get no small encoding.
+pub const IN_PARTS: [&str; 10] = [
+    "--hash-max-listpack-entries",
+    "0",
+    "--set-max-intset-entries",
+    "0",
+    "--set-max-listpack-entries",
+    "0",
+    "--zset-max-listpack-entries",
+    "0",
+    "--list-max-listpack-size",
+    "1",
+];
+
+/// The keys of [`fill_large`]. They have one slot.
+pub const LARGE: [&str; 5] = ["{large}hash", "{large}set", "{large}zset", "{large}list", "{large}stream"];
+
+/// So many elements take more than [`MAXMEMORY`].
+pub const ELEMENTS: usize = 5000;
+
+/// An element of 500 bytes.
+pub fn element(n: usize) -> String {
+    value(n, 0)[..500].to_owned()
+}
+
+/// Adds elements to a collection of each type.
+pub fn fill_large(node: &Process, elements: Range<usize>) {
+    let ([hash, set, zset, list, stream], mut connection) = (LARGE, node.connect());
+    for batch in elements.collect::<Vec<_>>().chunks(BATCH) {
+        let mut pipe = redis::pipe();
+        pipe.cmd("HSET").arg(hash).arg(batch.iter().map(|&n| (n, element(n))).collect::<Vec<_>>());
+        pipe.cmd("ZADD")
+            .arg(zset)
+            .arg(batch.iter().map(|&n| (n * 7919 % 1000, element(n))).collect::<Vec<_>>());
+        for (command, key) in [("SADD", set), ("RPUSH", list)] {
+            pipe.cmd(command).arg(key).arg(batch.iter().map(|&n| element(n)).collect::<Vec<_>>());
+        }
+        batch.iter().for_each(|&n| _ = pipe.cmd("XADD").arg(stream).arg(n + 1).arg("field").arg(element(n)));
+        pipe.exec(&mut connection).unwrap();
+    }
 }

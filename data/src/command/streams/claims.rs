@@ -247,6 +247,16 @@ impl Options {
     }
 }
 
+/// Reads entries of a stream in parts before its group changes, because that is not taken back.
+fn read_parts(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult {
+    let stream =
+        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
+    if let Some(stream) = stream.filter(|stream| stream.parted().is_some()) {
+        ids.iter().for_each(|id| _ = stream.get(*id));
+    }
+    Ok(ctx.keyspace.check_reads()?)
+}
+
 /// `XCLAIM key group consumer min-idle-time id ... [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]`
 pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let taker = Taker { key: args.at(1), group: args.at(2), consumer: args.at(3) };
@@ -256,6 +266,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let ids: Vec<_> = args.from(5).iter().map_while(|text| id(text, 0).ok()).collect();
     let now = ctx.now;
     let options = Options::parse(args, 5 + ids.len(), now as i64)?;
+    read_parts(ctx, taker.key, &ids)?;
     if options.last > StreamId::MIN {
         let moved = taker.change(ctx, |group| {
             let moves = options.last > group.last;
@@ -337,7 +348,6 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         index += 1;
     }
     existing_group(ctx.keyspace, ctx.at(), args)?;
-    taker.see(ctx, false)?;
     let now = ctx.now;
     let (mut taken, mut gone, mut next) = (Vec::new(), Vec::new(), None);
     if let Some((stream, group)) = stream_and_group(ctx.keyspace, ctx.at(), taker.key, taker.group)? {
@@ -355,6 +365,7 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         }
         next = pending.next().map(|(id, _)| *id);
     }
+    taker.see(ctx, false)?;
     finish(ctx, taker, now, &taken, &gone)?;
     ctx.reply.array(3);
     reply_id(&mut ctx.reply, next.unwrap_or_default());

@@ -181,7 +181,7 @@ fn bound(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
 }
 
 /// Reads the lower end of a range of IDs. An ID after `(` is not included.
-fn start(text: &[u8]) -> Result<StreamId, CommandError> {
+pub(super) fn start(text: &[u8]) -> Result<StreamId, CommandError> {
     match text {
         [b'(', rest @ ..] if !rest.is_empty() => {
             id(rest, 0)?.next().ok_or(CommandError::text("ERR invalid start ID for the interval"))
@@ -191,7 +191,7 @@ fn start(text: &[u8]) -> Result<StreamId, CommandError> {
 }
 
 /// Reads the upper end of a range of IDs. An ID after `(` is not included.
-fn end(text: &[u8]) -> Result<StreamId, CommandError> {
+pub(super) fn end(text: &[u8]) -> Result<StreamId, CommandError> {
     match text {
         [b'(', rest @ ..] if !rest.is_empty() => {
             id(rest, u64::MAX)?.previous().ok_or(CommandError::text("ERR invalid end ID for the interval"))

@@ -182,10 +182,45 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Reads the parts with the entries that a consumer is about to get, so that it gets those of all streams or of none.
+fn read_parts(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
+    let stream =
+        ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
+    let Some((stream, (group, consumer))) =
+        stream.filter(|stream| stream.parted().is_some()).zip(request.reader)
+    else {
+        return Ok(());
+    };
+    let Some(group) = stream.group(group) else { return Ok(()) };
+    match from {
+        From::New => {
+            request
+                .claim
+                .into_iter()
+                .for_each(|least| _ = claims(stream, group, least, ctx.now, request.count));
+            stream
+                .entries(group.last.next().unwrap_or(StreamId::MAX), StreamId::MAX)
+                .take(request.count)
+                .for_each(drop);
+        }
+        From::Entry(from) => {
+            let own = group.consumer(consumer).zip(from.next()).into_iter();
+            own.flat_map(|(own, from)| own.pending().range(from..))
+                .take(request.count)
+                .for_each(|id| _ = stream.get(*id));
+        }
+    }
+    ctx.keyspace.release_parts(ctx.db, key);
+    Ok(ctx.keyspace.check_reads()?)
+}
+
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [CLAIM ms] [NOACK] STREAMS key ... id ...`
 pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let request = Request::parse(args, true)?;
     let starts = request.starts(ctx)?;
+    for (key, from) in request.keys.iter().zip(&starts) {
+        read_parts(ctx, &request, key, *from)?;
+    }
     let (mut found, mut retry_ms, now) = (Vec::new(), None, ctx.now);
     for (key, from) in request.keys.iter().zip(&starts) {
         let Some(taker) = request.taker(key) else { continue };

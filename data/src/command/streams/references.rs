@@ -88,6 +88,9 @@ impl Done {
         let entries = stream.entries(StreamId::MIN, StreamId::MAX);
         let oldest = ids.iter().zip(entries).take_while(|(id, entry)| **id == entry.id).count();
         let mut done = Self { trimmed: (oldest, stream.len() - oldest), ..Self::default() };
+        if !stream.can_delete(&ids) {
+            return done;
+        }
         ids.iter().for_each(|id| done.settle_everywhere(stream, *id));
         stream.trim(Trim::Len(done.trimmed.1), false, 0);
         // Entries behind one that stays leave a gap, as if XDEL had deleted them.
@@ -152,6 +155,7 @@ fn run(
 ) -> CommandResult {
     let mut done = Done::default();
     let outcomes = ctx.keyspace.modify(ctx.at(), key, |stream: &mut Stream| {
+        let ids = if stream.can_delete(ids) { ids } else { &[] };
         ids.iter().map(|id| each(&mut done, stream, *id)).collect()
     })?;
     ctx.reply.array(ids.len());

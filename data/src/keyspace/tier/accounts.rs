@@ -5,23 +5,34 @@ use std::sync::Arc;
 use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_disk::Store;
 
-use super::{Cold, Stub};
+use super::{Cold, Parts, Stub};
 use crate::keyspace::Page;
 use crate::keyspace::db::{Address, Db, Seen};
 use crate::keyspace::entry::Meta;
 use crate::keyspace::page::{NewValue, Residence};
 use crate::keyspace::table::{Gone, Place};
+use crate::keyspace::value::Value;
+use crate::keyspace::value::parted::Parted;
 
 /// The records of one database.
 #[derive(Debug)]
 pub(in crate::keyspace) struct Accounts {
     store: Arc<Store>,
     pub(super) totals: Cold,
-    /// [`Cold::bytes`] of each slot.
+    /// The bytes of the collections in parts, wherever they are.
+    pub(super) part_bytes: usize,
+    /// For each slot, these and the bytes of its cold values.
     slots: Box<[usize]>,
 }
 
 impl Accounts {
+    fn count_parts(&mut self, slot: Slot, bytes: usize, sign: isize) {
+        self.totals.in_parts = self.totals.in_parts.saturating_add_signed(sign);
+        for total in self.slots.get_mut(usize::from(slot)).into_iter().chain([&mut self.part_bytes]) {
+            *total = total.saturating_add_signed(sign * bytes.cast_signed());
+        }
+    }
+
     /// An entry's value is elsewhere now. A new record comes with its reference.
     fn note(&mut self, slot: Slot, before: Residence, after: Residence) {
         for (residence, sign) in [(before, -1), (after, 1)] {
@@ -48,7 +59,7 @@ impl Accounts {
 }
 
 impl Db {
-    /// The bytes of the values of a slot that are only on disk.
+    /// The bytes of the values of a slot that are only on disk, or in parts.
     pub(in crate::keyspace) fn cold_bytes(&self, slot: Slot) -> usize {
         self.accounts
             .as_ref()
@@ -75,12 +86,42 @@ impl Db {
         let before = self.residence(slot, place);
         let result = self.change_page(slot, place.page, change)??;
         let after = self.residence(slot, place);
-        let accounts = self.accounts.get_or_insert_with(|| {
-            let slots = vec![0; usize::from(SLOT_COUNT)].into();
-            Box::new(Accounts { store: Arc::clone(store), totals: Cold::default(), slots })
-        });
-        accounts.note(slot, before, after);
+        self.accounts_for(store).note(slot, before, after);
         Some(result)
+    }
+
+    fn accounts_for(&mut self, store: &Arc<Store>) -> &mut Accounts {
+        self.accounts.get_or_insert_with(|| {
+            let slots = vec![0; usize::from(SLOT_COUNT)].into();
+            Box::new(Accounts { store: Arc::clone(store), totals: Cold::default(), part_bytes: 0, slots })
+        })
+    }
+
+    /// Counts the value at a place if it is in parts; with a `sign` of -1 it no longer counts. Called around each change.
+    #[inline(never)]
+    pub(in crate::keyspace) fn count_parts(&mut self, slot: Slot, place: Place, sign: isize) {
+        let bytes = self.slot(slot).and_then(|table| table.object(place)?.parted()).map(Parted::bytes);
+        self.accounts
+            .iter_mut()
+            .zip(bytes)
+            .for_each(|(accounts, bytes)| accounts.count_parts(slot, bytes, sign));
+    }
+
+    /// Counts a collection in parts that is about to be inserted.
+    #[cold]
+    pub(in crate::keyspace) fn count_new_parts(&mut self, slot: Slot, parted: &Parted) {
+        self.accounts_for(parted.parts().store()).count_parts(slot, parted.bytes(), 1);
+    }
+
+    /// Puts the collection at a place into parts, and returns its earlier form. No observer is told.
+    pub(super) fn put_in_parts(&mut self, parts: &Arc<Parts>, slot: Slot, place: Place) -> Option<Value> {
+        self.accounts_for(parts.store());
+        self.make_dirty(slot, place);
+        let old = self.change_page(slot, place.page, |page| {
+            page.change_object(place.index, |value| value.put_in_parts(parts))
+        })???;
+        self.count_parts(slot, place, 1);
+        Some(old)
     }
 
     /// Called before the value at a place is replaced or removed.

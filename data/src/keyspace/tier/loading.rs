@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_disk::{Locator, Pin, Store};
 
-use super::{Hand, Stub, Unreadable};
+use super::{Hand, Stub, Unreadable, checked};
 use crate::keyspace::entry::{KEY_MAX, Meta};
 use crate::keyspace::page::Residence;
 use crate::keyspace::table::Place;
@@ -12,27 +12,59 @@ use crate::keyspace::value::Value;
 use crate::keyspace::{At, EntryRef, Keyspace, Usage};
 use crate::rdb::record;
 
-/// The read of one value, for any thread.
+/// The read of one value or part, for any thread.
 #[derive(Debug)]
 pub struct Fetch {
     pin: Pin,
-    db: usize,
+    of: Owner,
     key: Box<[u8]>,
     locator: Locator,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Owner {
+    /// The key in this database.
+    Key(usize),
+    /// This slot of the parts.
+    Part(u32),
+}
+
+#[derive(Debug)]
+enum Found {
+    Value(usize, Value),
+    Part(u32, Vec<u8>),
 }
 
 /// The result of a [`Fetch`].
 #[derive(Debug)]
 pub struct Fetched {
     fetch: Fetch,
-    value: Result<Value, Unreadable>,
+    found: Result<Found, Unreadable>,
 }
 
 impl Fetch {
-    /// Reads the value.
+    pub(super) fn of_part(pin: Pin, key: &[u8], slot: u32, locator: Locator) -> Self {
+        Self { pin, of: Owner::Part(slot), key: key.into(), locator }
+    }
+
+    /// The record to read.
+    #[must_use]
+    pub fn locator(&self) -> Locator {
+        self.locator
+    }
+
+    /// Reads it.
     #[must_use]
     pub fn run(self) -> Fetched {
-        Fetched { value: read(self.pin.store(), &self.key, self.locator), fetch: self }
+        let (store, key) = (self.pin.store(), &self.key);
+        let found = match self.of {
+            Owner::Key(db) => read(store, key, self.locator).map(|value| Found::Value(db, value)),
+            Owner::Part(slot) => store
+                .read(self.locator)
+                .map(|bytes| Found::Part(slot, bytes))
+                .map_err(|cause| Unreadable::new(key, cause)),
+        };
+        Fetched { found, fetch: self }
     }
 }
 
@@ -83,16 +115,18 @@ impl Keyspace {
         entry: &EntryRef<'_>,
         show: impl FnOnce(&EntryRef<'_>) -> R,
     ) -> Result<R, Unreadable> {
-        Ok(match self.read_cold(entry)? {
-            Some(value) => show(&entry.with_value(&value)),
-            None => show(entry),
-        })
+        // What is borrowed from parts goes with their copy.
+        let copy = || entry.value.is_in_parts().then(|| entry.value.to_value());
+        match self.read_cold(entry)?.or_else(copy) {
+            Some(value) => checked(entry.key, value.parted(), || show(&entry.with_value(&value))),
+            None => Ok(show(entry)),
+        }
     }
 
     /// Prepares to read the record of a cold key. [`Keyspace::accept`] takes the result.
     #[must_use]
     pub fn fetch(&self, db: usize, key: &[u8], locator: Locator) -> Option<Fetch> {
-        Some(Fetch { pin: self.store()?.pin(), db, key: key.into(), locator })
+        Some(Fetch { pin: self.store()?.pin(), of: Owner::Key(db), key: key.into(), locator })
     }
 
     /// Brings a value that was read into memory, unless its key has changed meanwhile. It counts as used at `now`, so that it stays
@@ -100,11 +134,20 @@ impl Keyspace {
     ///
     /// # Errors
     /// If the value could not be read.
-    pub fn accept(&mut self, Fetched { fetch, value }: Fetched, now: u64) -> Result<(), Unreadable> {
-        if self.make_clean(fetch.db, &fetch.key, fetch.locator, value?).is_some()
-            && let Some((address, place, _)) = self.locate(fetch.db, &fetch.key)
-        {
-            self.note_use(At { db: fetch.db, now }, address, place);
+    pub fn accept(&mut self, Fetched { fetch, found }: Fetched, now: u64) -> Result<(), Unreadable> {
+        match found? {
+            Found::Part(slot, bytes) => {
+                if let Some(parts) = self.parts() {
+                    parts.cache(slot, fetch.locator, Arc::new(bytes));
+                }
+            }
+            Found::Value(db, value) => {
+                if self.make_clean(db, &fetch.key, fetch.locator, value).is_some()
+                    && let Some((address, place, _)) = self.locate(db, &fetch.key)
+                {
+                    self.note_use(At { db, now }, address, place);
+                }
+            }
         }
         Ok(())
     }

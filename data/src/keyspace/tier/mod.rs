@@ -2,10 +2,11 @@
 //!
 //! A value that was read is *clean* until it changes: it keeps its record, so it can leave memory without a write. None of these
 //! changes alters data, so no observer or watcher is told. The caller [loads](Keyspace::load_value) the values that a command needs
-//! before it runs; to all other code a cold value has the wrong type.
+//! before it runs; to all other code a cold value has the wrong type. A large collection is never cold, but [in parts](parting).
 
 mod accounts;
 mod loading;
+mod parting;
 mod read_ahead;
 mod relocation;
 mod spilling;
@@ -21,11 +22,14 @@ use kv_disk::{Locator, ReadError, Store};
 
 pub(super) use accounts::Accounts;
 pub use loading::{Fetch, Fetched};
+pub(super) use parting::Running;
+pub(crate) use parting::checked;
 pub use read_ahead::ReadAhead;
 pub use relocation::Relocation;
 pub use spilling::{Spilling, Swept};
 
 use super::value::Bloom;
+pub use super::value::parted::Parts;
 use super::{Keyspace, Page, ValueRef};
 use crate::command::CommandError;
 
@@ -85,6 +89,8 @@ pub struct Tier {
     pub store: Arc<Store>,
     /// The bytes of memory that the data may take while a snapshot is loaded; `None` if no value should go to the disk then.
     pub budget: Option<usize>,
+    /// The parts of collections. All keyspaces with this store share them.
+    pub parts: Arc<Parts>,
 }
 
 /// Totals of the values that have a record.
@@ -92,7 +98,9 @@ pub struct Tier {
 pub struct Cold {
     /// The keys whose values are only on disk.
     pub keys: usize,
-    /// The bytes of their records.
+    /// The keys whose values are in parts.
+    pub in_parts: usize,
+    /// The bytes of their records, and of the parts that are only on disk.
     pub bytes: usize,
     /// The bytes of the records whose values are in memory, too.
     pub clean_bytes: usize,
@@ -109,6 +117,7 @@ pub struct Hand {
 impl Keyspace {
     /// Gives the keyspace a disk. Values that are on another one stay there, so it must always be the same store.
     pub fn set_tier(&mut self, tier: Tier) {
+        tier.parts.set_budget(tier.budget);
         self.tier = Some(tier);
     }
 
@@ -128,11 +137,22 @@ impl Keyspace {
     #[must_use]
     pub fn cold(&self) -> Cold {
         let all = self.dbs.iter().flatten().filter_map(|db| db.accounts.as_ref());
-        all.fold(Cold::default(), |sum, accounts| Cold {
+        let parts = self.parts().map(|parts| parts.totals()).unwrap_or_default();
+        let in_parts: usize = all.clone().map(|accounts| accounts.part_bytes).sum();
+        let bytes = in_parts.saturating_sub(parts.cached + parts.changes);
+        all.fold(Cold { bytes, clean_bytes: parts.cached, ..Cold::default() }, |sum, accounts| Cold {
+            in_parts: sum.in_parts + accounts.totals.in_parts,
             keys: sum.keys + accounts.totals.keys,
             bytes: sum.bytes + accounts.totals.bytes,
             clean_bytes: sum.clean_bytes + accounts.totals.clean_bytes,
         })
+    }
+
+    /// Whether any value is only on disk, or in parts.
+    #[must_use]
+    pub fn uses_disk(&self) -> bool {
+        let mut all = self.dbs.iter().flatten().filter_map(|db| db.accounts.as_ref());
+        all.any(|accounts| accounts.totals.keys + accounts.totals.in_parts > 0)
     }
 
     /// The bytes that keys and values take, in memory and on disk together.

@@ -1,6 +1,6 @@
 //! Compacts the log: the live records of sparse segments are appended anew, so that these segments can be deleted.
 //!
-//! A pass over all keys finds the records, a thread copies them, and a second pass points the keys to the copies. A key that a
+//! A pass over all keys and parts finds the records, a thread copies them, and a second pass points the keys to the copies. A key that a
 //! pass misses keeps its record, and so its segment, until the next compaction.
 
 use std::sync::Arc;
@@ -46,6 +46,8 @@ pub struct Relocation {
     /// The most records to copy.
     most: usize,
     hand: Hand,
+    /// The position in a pass over the parts, which follows that over the keys.
+    slot: Option<usize>,
     phase: Phase,
     copied: u64,
 }
@@ -57,7 +59,7 @@ impl Relocation {
         let (pin, victims) = (store.pin(), store.victims());
         let (most, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
-        (!victims.is_empty()).then_some(Self { pin, victims, most, hand, phase, copied: 0 })
+        (!victims.is_empty()).then_some(Self { pin, victims, most, hand, slot: None, phase, copied: 0 })
     }
 
     /// Whether only the thread can go on. The store notifies when it has ended.
@@ -71,11 +73,20 @@ impl Relocation {
         let victims = &self.victims;
         match &mut self.phase {
             Phase::Find(found) => {
-                let (some, is_over) = keyspace.records_in(victims, &mut self.hand);
-                found.extend(some.into_iter().map(|(.., stub)| stub.locator));
+                let is_over = if let Some(slot) = &mut self.slot {
+                    keyspace.relocate_parts(victims, slot, |record| {
+                        found.push(record);
+                        None
+                    })
+                } else {
+                    let (some, is_over) = keyspace.records_in(victims, &mut self.hand);
+                    found.extend(some.into_iter().map(|(.., stub)| stub.locator));
+                    self.slot = is_over.then_some(0);
+                    false
+                };
                 if is_over || found.len() >= self.most {
                     self.phase = Phase::Copy(copy(self.pin.store().pin(), std::mem::take(found)));
-                    self.hand = Hand::default();
+                    (self.hand, self.slot) = (Hand::default(), None);
                 }
             }
             Phase::Copy(result) => match result.try_recv() {
@@ -84,18 +95,24 @@ impl Relocation {
                 Err(TryRecvError::Disconnected) => return Some(0),
             },
             Phase::Point(Copies { pairs, store }) => {
+                let copy_of = |record: Locator| {
+                    Some(pairs.get(pairs.binary_search_by_key(&record, |pair| pair.0).ok()?)?.1)
+                };
+                if let Some(slot) = &mut self.slot {
+                    let point = |record| copy_of(record).inspect(|copy| self.copied += copy.size() as u64);
+                    return keyspace.relocate_parts(victims, slot, point).then_some(self.copied);
+                }
                 let (some, is_over) = keyspace.records_in(victims, &mut self.hand);
                 for (at, index, stub) in some {
-                    let found = pairs.binary_search_by_key(&stub.locator, |pair| pair.0).ok();
-                    if let Some((_, copy)) = found.and_then(|found| pairs.get(found)) {
-                        keyspace.point(store, at, index, Stub { locator: *copy, ..stub });
+                    if let Some(copy) = copy_of(stub.locator) {
+                        keyspace.point(store, at, index, Stub { locator: copy, ..stub });
                         self.copied += copy.size() as u64;
                     } else if let Some(db) = keyspace.db_mut(at.db) {
                         // The record may be damaged, and a value in memory the only good one.
                         db.make_dirty(at.slot, Place { page: at.page, index });
                     }
                 }
-                return is_over.then_some(self.copied);
+                self.slot = is_over.then_some(0);
             }
         }
         None
@@ -148,6 +165,18 @@ impl Keyspace {
             found.extend(stubs.filter(|(.., stub)| segments.binary_search(&stub.locator.segment()).is_ok()));
         }
         (found, false)
+    }
+
+    /// Shows the records of the next parts that are in these segments; `replace` may return a copy. Returns whether the pass has ended.
+    fn relocate_parts(
+        &self,
+        segments: &[u32],
+        hand: &mut usize,
+        mut replace: impl FnMut(Locator) -> Option<Locator>,
+    ) -> bool {
+        let visit =
+            |record: Locator| segments.binary_search(&record.segment()).ok().and_then(|_| replace(record));
+        self.parts().is_none_or(|parts| parts.relocate(hand, visit))
     }
 
     /// Gives an entry the copy of its record.

@@ -1,13 +1,15 @@
 //! Chooses the values that leave memory. A hand goes round the pages; of each few dozen values that it passes, the idlest quarter goes.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
+use super::parting::IDLE;
 use super::{Hand, Stub};
 use crate::keyspace::entry::KEY_MAX;
 use crate::keyspace::page::Residence;
 use crate::keyspace::table::Place;
 use crate::keyspace::value::Value;
-use crate::keyspace::{Keyspace, Page};
+use crate::keyspace::{Keyspace, Page, ValueRef};
 use crate::rdb::record;
 
 /// How many values are compared, and among how many entries at most they are sought.
@@ -17,11 +19,14 @@ const ENTRIES: usize = 4096;
 /// A smaller value would free too little beside its stub.
 const SMALLEST: usize = 24;
 /// A larger value would stop all clients for too long while it is written, and so would one beyond this part of the memory.
-const LARGEST: usize = 64 << 20;
+pub(super) const LARGEST: usize = 64 << 20;
 const LARGEST_PART: usize = 8;
 
 /// If a whole round finds less than this part of the memory, seeking values costs more than it frees.
 const SCARCE_PART: usize = 64;
+
+/// How many bytes of parts leave memory in a step.
+const PARTS_STEP: usize = 64 * 1024;
 
 /// The state of the choice.
 #[derive(Debug, Default)]
@@ -52,12 +57,40 @@ struct Candidate {
 /// The bytes that an entry's value takes, if it can leave memory.
 fn freeable(page: &Page, index: usize) -> Option<usize> {
     let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
-    (!page.value(index).is_some_and(Value::is_shown)).then(|| entry.value.memory())
+    (!page.value(index).is_some_and(Value::is_shown) && !entry.value.is_in_parts())
+        .then(|| entry.value.memory())
+}
+
+/// Whether a value leaves memory in parts.
+fn goes_in_parts(page: &Page, index: usize) -> bool {
+    let is_large =
+        |value: &Value| (IDLE..=LARGEST).contains(&value.memory()) && ValueRef::from(value).can_be_parted();
+    page.residence(index) == Residence::Dirty && page.value(index).is_some_and(is_large)
 }
 
 impl Keyspace {
-    /// Lets some idle values leave memory; without `may_write` only clean ones. `memory` is what the data may take.
+    /// Lets some idle values or parts leave memory; without `may_write` only clean ones. `memory` is what the data may take.
     pub fn spill(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
+        let Some(parts) = self.parts().map(Arc::clone) else { return Swept::Exhausted };
+        parts.forget_growth();
+        let totals = parts.totals();
+        let resident = totals.cached + totals.changes;
+        // Parts and values give in proportion to what they have.
+        let others = self.used_memory().saturating_sub(parts.memory());
+        let is_due = resident > 0 && self.random.usize(..others + resident) < resident;
+        if is_due && resident >= memory / SCARCE_PART && parts.spill(PARTS_STEP, may_write).is_some() {
+            return Swept::Partly;
+        }
+        match self.spill_values(state, memory, may_write, now) {
+            Swept::Partly => Swept::Partly,
+            swept => match parts.spill(PARTS_STEP, may_write) {
+                Some(_) if resident >= memory / SCARCE_PART => Swept::Round,
+                _ => swept,
+            },
+        }
+    }
+
+    fn spill_values(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
         let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_PART);
         let (mut candidates, mut entries, mut swept) = (Vec::with_capacity(2 * CANDIDATES), 0, Swept::Partly);
         while candidates.len() < CANDIDATES && entries < ENTRIES {
@@ -69,7 +102,8 @@ impl Keyspace {
             entries += page.len().max(1);
             for index in (0..page.len()).filter(|index| !page.is_cold(*index)) {
                 let is_clean = page.residence(index) != Residence::Dirty;
-                let Some(bytes) = freeable(page, index).filter(|bytes| is_clean || sizes.contains(bytes))
+                let Some(bytes) = freeable(page, index)
+                    .filter(|bytes| is_clean || sizes.contains(bytes) || goes_in_parts(page, index))
                 else {
                     continue;
                 };
@@ -84,7 +118,15 @@ impl Keyspace {
         candidates.sort_by_key(|candidate| Reverse(candidate.idleness));
         candidates.truncate(candidates.len().div_ceil(4));
         for Candidate { at, index, .. } in candidates {
-            self.make_cold(at, index, &mut state.record);
+            let place = Place { page: at.page, index };
+            match self
+                .db(at.db)
+                .and_then(|db| db.page(at.slot, place))
+                .is_some_and(|page| goes_in_parts(page, index))
+            {
+                true => self.put_in_parts(at.db, at.slot, place),
+                false => self.make_cold(at, index, &mut state.record),
+            };
         }
         if state.record.capacity() > 64 * 1024 {
             state.record = Vec::new();
@@ -94,6 +136,10 @@ impl Keyspace {
 
     /// Lets the value of one key leave memory, whatever its size and use; without `may_write` only if it is clean.
     pub fn spill_key(&mut self, db: usize, key: &[u8], may_write: bool) -> Option<()> {
+        if may_write && let Some(parts) = self.parts().filter(|parts| parts.is_all_cold()).map(Arc::clone) {
+            self.part_key_if_outgrown(db, key);
+            parts.spill_all();
+        }
         let (address, place, _) = self.locate(db, key)?;
         let page = self.db(db)?.page(address.slot, place)?;
         freeable(page, place.index)
@@ -134,6 +180,7 @@ impl Keyspace {
         now: u64,
     ) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
+        self.parts().into_iter().for_each(|parts| parts.forget_growth());
         while self.used_memory() > budget.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };

@@ -11,7 +11,11 @@ const AT: At = At { db: 0, now: 1_900_000_000_000 };
 fn tiered(dir: &tempfile::TempDir) -> (Keyspace, Arc<Store>) {
     let (mut keyspace, store) =
         (Keyspace::new(2).tracking_as(Tracking::Recency), Store::open(dir.path(), || {}).unwrap());
-    keyspace.set_tier(Tier { store: Arc::clone(&store), budget: None });
+    keyspace.set_tier(Tier {
+        store: Arc::clone(&store),
+        budget: None,
+        parts: Parts::new(Arc::clone(&store)),
+    });
     (keyspace, store)
 }
 

@@ -53,8 +53,8 @@ fn reschedule(deadlines: &mut Option<Box<Deadlines>>, field: &[u8], before: u64,
 }
 
 impl Fields {
-    pub(super) fn seeded(state: Seed) -> Box<Self> {
-        Box::new(Self { hasher: Hasher { state, ..Hasher::default() }, ..Self::default() })
+    pub(super) fn seeded(state: Seed) -> Self {
+        Self { hasher: Hasher { state, ..Hasher::default() }, ..Self::default() }
     }
 
     pub(super) fn seed(&self) -> Seed {
@@ -89,11 +89,6 @@ impl Fields {
     /// The value of a field, and when it expires (0: never).
     pub(super) fn get_expiring(&self, field: &[u8]) -> Option<(&[u8], u64)> {
         self.pages.entry(self.find(field)?).map(|entry| (texts(entry).1, entry.expire_at))
-    }
-
-    /// Sets a field that does not expire. Returns whether it is a new one.
-    pub(super) fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
-        self.set_expiring(field, value, 0)
     }
 
     /// Sets a field, and when it expires (0: never). Returns whether it is a new one.

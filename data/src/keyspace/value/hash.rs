@@ -4,12 +4,13 @@ use either::Either;
 
 use super::element::Encoded;
 use super::fields::Fields;
+use super::large::Large;
 use super::limits::Limits;
 use super::packed::Packed;
 use super::part::{Element, Reader, Tap};
+use super::parted::Parted;
 use super::{Seed, Text, WALK_FROM};
 use crate::keyspace::compaction::{Mover, Progress, Within};
-use crate::keyspace::deadlines::Deadlines;
 
 /// A map of fields to values. Fields may expire; the methods here include those that have, [`Unexpired`](super::Unexpired)
 /// leaves them out.
@@ -19,7 +20,7 @@ pub struct Hash(Form);
 #[derive(Clone, Debug)]
 enum Form {
     Packed(Packed),
-    Table(Box<Fields>),
+    Table(Box<Large<Fields>>),
 }
 
 impl Default for Hash {
@@ -31,7 +32,20 @@ impl Default for Hash {
 impl Hash {
     /// A large one without fields.
     pub(super) fn seeded(seed: Seed) -> Self {
-        Self(Form::Table(Fields::seeded(seed)))
+        Self(Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))))
+    }
+
+    pub(super) fn of_parts(parted: Parted) -> Self {
+        Self(Form::Table(Box::new(Large::Parted(Box::new(parted)))))
+    }
+
+    #[inline]
+    pub(crate) fn parted(&self) -> Option<&Parted> {
+        if let Form::Table(large) = &self.0 { large.parted() } else { None }
+    }
+
+    pub(super) fn parted_mut(&mut self) -> Option<&mut Parted> {
+        if let Form::Table(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
     /// The block of a small one.
@@ -40,10 +54,10 @@ impl Hash {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
     }
 
-    /// The table of a large one.
+    /// The table of a large one that is not in parts.
     #[inline]
     pub(super) fn fields(&self) -> Option<&Fields> {
-        if let Form::Table(fields) = &self.0 { Some(fields) } else { None }
+        if let Form::Table(fields) = &self.0 { fields.whole() } else { None }
     }
 
     /// Number of fields.
@@ -132,26 +146,23 @@ impl Hash {
     #[inline]
     #[must_use]
     pub fn first_expiry(&self) -> u64 {
-        self.deadlines().map_or(0, Deadlines::first)
+        if let Form::Table(fields) = &self.0 { fields.first_expiry() } else { 0 }
     }
 
     /// The fields that expire, each after its time, the earliest first.
     pub fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        self.deadlines().into_iter().flat_map(Deadlines::iter)
+        let table = if let Form::Table(fields) = &self.0 { Some(fields) } else { None };
+        table.into_iter().flat_map(|fields| fields.expiring())
     }
 
     /// The fields that have expired at `now`, the earliest first.
     pub fn expired(&self, now: u64) -> impl Iterator<Item = &[u8]> {
-        self.deadlines().into_iter().flat_map(move |deadlines| deadlines.due(now))
-    }
-
-    #[inline]
-    fn deadlines(&self) -> Option<&Deadlines> {
-        if let Form::Table(fields) = &self.0 { fields.deadlines() } else { None }
+        let due = (1..now).contains(&self.first_expiry()).then(|| self.expiring()).into_iter().flatten();
+        due.take_while(move |(time, _)| *time < now).map(|(_, field)| field)
     }
 
     /// Makes the hash a table, because only a table has room for times.
-    fn table(&mut self) -> Option<&mut Fields> {
+    fn table(&mut self) -> Option<&mut Large<Fields>> {
         if matches!(self.0, Form::Packed(_)) {
             self.grow();
         }
@@ -160,7 +171,7 @@ impl Hash {
 
     /// Changes from the packed form to a table.
     fn grow(&mut self) {
-        let mut fields = Box::<Fields>::default();
+        let mut fields = Box::<Large<Fields>>::default();
         for (field, value) in self.iter() {
             fields.set(&field, &value);
         }

@@ -10,6 +10,7 @@ use super::element::Encoded;
 use super::limits::Limits;
 use super::packed::Packed;
 use super::part::{ChunksShown, Reader, Tap, Tapped};
+use super::parted::Parted;
 use crate::keyspace::compaction::{Mover, Progress, Within};
 
 /// The size in bytes from which a chunk takes no more elements. The time of an operation within a chunk grows with its
@@ -45,6 +46,8 @@ struct Chunks {
     /// Whether it outgrew the limit of a small list.
     is_large: bool,
     shown: Tapped<ChunksShown>,
+    /// If there are parts, they have all elements.
+    parted: Option<Box<Parted>>,
 }
 
 /// Whether a list with this many elements and bytes is within the limits divided by `part`.
@@ -227,12 +230,41 @@ impl Default for List {
 }
 
 impl List {
+    pub(super) fn of_parts(parted: Parted) -> Self {
+        Self(Form::Many(Box::new(Chunks {
+            is_large: true,
+            parted: Some(Box::new(parted)),
+            ..Chunks::default()
+        })))
+    }
+
+    #[inline]
+    pub(crate) fn parted(&self) -> Option<&Parted> {
+        if let Form::Many(chunks) = &self.0 { chunks.parted.as_deref() } else { None }
+    }
+
+    #[inline]
+    pub(super) fn parted_mut(&mut self) -> Option<&mut Parted> {
+        if let Form::Many(chunks) = &mut self.0 { chunks.parted.as_deref_mut() } else { None }
+    }
+
+    /// Gives a list in parts the small encoding when a list in memory would get it.
+    pub(super) fn leave_parts_if_small(&mut self) {
+        let is_small = |parted: &&Parted| is_small(Limits::current(), parted.len(), parted.packed_bytes(), 2);
+        if let Some(parted) = self.parted().filter(is_small).filter(|parted| !parted.is_shown()) {
+            let mut small = Self::default();
+            if parted.try_each_item(|item| small.push(End::Right, item)) {
+                *self = small;
+            }
+        }
+    }
+
     /// Number of elements.
     #[must_use]
     pub fn len(&self) -> usize {
         match &self.0 {
             Form::One(chunk) => chunk.len(),
-            Form::Many(chunks) => chunks.len,
+            Form::Many(chunks) => chunks.parted.as_deref().map_or(chunks.len, Parted::len),
         }
     }
 
@@ -254,6 +286,9 @@ impl List {
             && has_room(chunk, &element)
         {
             return push(chunk, end, &element);
+        }
+        if let Some(parted) = self.parted_mut() {
+            return parted.insert(if end == End::Left { 0 } else { usize::MAX }, item);
         }
         self.change(limits, |chunks| chunks.push(end, &element));
     }
@@ -300,7 +335,10 @@ impl List {
                 chunk.remove(place);
                 Some(text)
             }
-            Form::Many(_) => self.change(limits, |chunks| chunks.pop(end)),
+            Form::Many(chunks) => match &mut chunks.parted {
+                Some(parted) => parted.pop(end),
+                None => self.change(limits, |chunks| chunks.pop(end)),
+            },
         }
     }
 
@@ -316,6 +354,9 @@ impl List {
     }
 
     pub(super) fn set_within(&mut self, limits: Limits, index: usize, item: &[u8]) -> bool {
+        if let Some(parted) = self.parted_mut() {
+            return index < parted.len() && parted.splice(index..index + 1, Some(item)).is_some();
+        }
         self.change(limits, |chunks| {
             let Some((chunk, position)) = chunks.locate(index) else { return false };
             let replaced = chunks.change(chunk, |chunk| {
@@ -333,6 +374,9 @@ impl List {
     }
 
     pub(super) fn insert_within(&mut self, limits: Limits, index: usize, item: &[u8]) {
+        if let Some(parted) = self.parted_mut() {
+            return parted.insert(index, item);
+        }
         let element = Encoded::text(item);
         self.change(limits, |chunks| match chunks.locate(index) {
             None => chunks.push(End::Right, &element),
@@ -354,6 +398,9 @@ impl List {
     }
 
     pub(super) fn remove_within(&mut self, limits: Limits, from: End, limit: usize, item: &[u8]) -> usize {
+        if let Some(parted) = self.parted_mut() {
+            return parted.remove_equal(from, limit, item);
+        }
         let element = Encoded::text(item);
         self.change(limits, |chunks| {
             let mut left = limit;
@@ -379,7 +426,10 @@ impl List {
     pub(super) fn keep_within(&mut self, limits: Limits, range: Range<usize>) {
         match &mut self.0 {
             Form::One(chunk) => chunk.keep(range),
-            Form::Many(_) => self.change(limits, |chunks| chunks.keep(range)),
+            Form::Many(chunks) => match &mut chunks.parted {
+                Some(parted) => parted.keep(range),
+                None => self.change(limits, |chunks| chunks.keep(range)),
+            },
         }
     }
 
@@ -392,19 +442,36 @@ impl List {
 
     /// The elements from head to tail.
     pub fn iter(&self) -> impl Iterator<Item = Text<'_>> {
-        self.chunks().flat_map(Packed::items).map(|item| item.text())
+        match self.parted() {
+            Some(parted) => Either::Left(parted.items(0..parted.len()).map(Text::Bytes)),
+            None => Either::Right(self.chunks().flat_map(Packed::items).map(|item| item.text())),
+        }
     }
 
     /// The elements from tail to head.
     pub fn iter_back(&self) -> impl Iterator<Item = Text<'_>> {
-        let chunks = self.chunks().rev();
-        chunks
-            .flat_map(move |chunk| chunk.items().collect::<Vec<_>>().into_iter().rev())
-            .map(|item| item.text())
+        if let Some(parted) = self.parted() {
+            return Either::Left(parted.items(0..parted.len()).rev().map(Text::Bytes));
+        }
+        let items =
+            self.chunks().rev().flat_map(move |chunk| chunk.items().collect::<Vec<_>>().into_iter().rev());
+        Either::Right(items.map(|item| item.text()))
+    }
+
+    /// Shows the elements from an end on, until `show` returns false. Unlike the iterators, it holds no parts in memory.
+    pub(crate) fn search(&self, from: End, mut show: impl FnMut(&[u8]) -> bool) {
+        match (self.parted(), from) {
+            (Some(parted), _) => parted.each_item(0..parted.len(), from == End::Right, show),
+            (None, End::Left) => _ = self.iter().all(|item| show(&item)),
+            (None, End::Right) => _ = self.iter_back().all(|item| show(&item)),
+        }
     }
 
     /// The elements of a range of positions.
     pub fn range(&self, range: Range<usize>) -> impl Iterator<Item = Text<'_>> {
+        if let Some(parted) = self.parted() {
+            return Either::Left(parted.items(range).map(Text::Bytes));
+        }
         let (chunk, skip) = match &self.0 {
             Form::One(_) => (0, range.start),
             Form::Many(chunks) => chunks.locate(range.start).unwrap_or((chunks.chunks.len(), 0)),
@@ -413,7 +480,7 @@ impl List {
             Form::One(chunk) => Either::Left(std::iter::once(chunk)),
             Form::Many(chunks) => Either::Right(chunks.chunks.range(chunk..)),
         };
-        chunks.flat_map(Packed::items).skip(skip).take(range.len()).map(|item| item.text())
+        Either::Right(chunks.flat_map(Packed::items).skip(skip).take(range.len()).map(|item| item.text()))
     }
 
     pub(super) fn encoding(&self) -> &'static str {
@@ -442,19 +509,25 @@ impl List {
 
     /// Begins to show the list in parts.
     pub(super) fn set_tap(&mut self, tap: Tap) {
-        if let Form::Many(chunks) = &mut self.0 {
+        if let Some(parted) = self.parted_mut() {
+            parted.set_tap(tap);
+        } else if let Form::Many(chunks) = &mut self.0 {
             chunks.shown.set(ChunksShown::new(tap, chunks.chunks.len()));
         }
     }
 
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
-        if let Form::Many(chunks) = &self.0 { chunks.shown.tap(reader) } else { None }
+        let Form::Many(chunks) = &self.0 else { return None };
+        chunks.parted.as_deref().map_or(chunks.shown.tap(reader), |parted| parted.tap(reader))
     }
 
     /// Shows the next chunks. Returns whether any were left.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         const CHUNKS: usize = 16;
         let Form::Many(chunks) = &mut self.0 else { return false };
+        if let Some(parted) = &mut chunks.parted {
+            return parted.show_more(reader);
+        }
         let Some(shown) = chunks.shown.get(reader) else { return false };
         (0..CHUNKS).take_while(|_| shown.show_next(&chunks.chunks)).count() > 0
     }
@@ -463,7 +536,7 @@ impl List {
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
             Form::One(_) => 1,
-            Form::Many(chunks) => chunks.chunks.len(),
+            Form::Many(chunks) => chunks.parted.as_deref().map_or(chunks.chunks.len(), Parted::len),
         }
     }
 
@@ -471,7 +544,8 @@ impl List {
         let form = match &self.0 {
             Form::One(chunk) => chunk.size(),
             Form::Many(chunks) => {
-                size_of::<Chunks>() + chunks.chunks.capacity() * size_of::<Packed>() + chunks.bytes
+                let parted = chunks.parted.as_deref().map_or(0, size_of_val);
+                size_of::<Chunks>() + chunks.chunks.capacity() * size_of::<Packed>() + chunks.bytes + parted
             }
         };
         size_of::<Self>() + form
@@ -491,6 +565,9 @@ impl List {
         match &mut self.0 {
             Form::One(chunk) => chunk.compact(mover),
             Form::Many(chunks) => {
+                if let Some(parted) = &mut chunks.parted {
+                    return parted.compact(at, mover);
+                }
                 if at.index == 0 {
                     mover.boxed(chunks);
                     mover.deque(&mut chunks.chunks);

@@ -10,7 +10,7 @@
 //!
 //! Directives set the limits of a small value ([`Limits`]). Lists become small again; the other types stay large. A hash
 //! is large as soon as one of its fields expires. A
-//! change of a large value moves a few hundred elements at most.
+//! change of a large value moves a few hundred elements at most. With tiering, the largest are [in parts](parted).
 
 pub mod bloom;
 mod counts;
@@ -18,12 +18,14 @@ mod element;
 mod fields;
 mod hash;
 mod intset;
+mod large;
 mod limits;
 mod list;
 pub mod listpack;
 mod name;
 mod packed;
 mod part;
+pub(crate) mod parted;
 mod scored;
 mod seed;
 mod set;

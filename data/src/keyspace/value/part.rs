@@ -11,9 +11,12 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use kv_disk::ReadError;
+
 use super::Value;
 use super::packed::Packed;
 use crate::keyspace::page::{Page, Showing};
+use crate::keyspace::tier::Unreadable;
 
 /// Collections that take more bytes than this are shown in parts.
 const IN_PARTS: usize = 16 * 1024;
@@ -60,6 +63,7 @@ struct Shown {
     key: Box<[u8]>,
     /// The collection, if it was removed from the keyspace.
     removed: Option<Value>,
+    failure: Option<Unreadable>,
 }
 
 /// The present location of a collection that is shown in parts.
@@ -89,7 +93,7 @@ impl Part {
         left: usize,
         sink: Sink,
     ) -> (Self, Tap) {
-        let shown = Shown { sink, left, over: false, db, key: key.into(), removed: None };
+        let shown = Shown { sink, left, over: false, db, key: key.into(), removed: None, failure: None };
         let tap = Tap(Arc::new(Mutex::new(shown)), reader);
         (Self(tap.clone()), tap)
     }
@@ -102,6 +106,12 @@ impl Part {
     #[must_use]
     pub fn left(&self) -> usize {
         self.0.lock().left
+    }
+
+    /// Why the remaining elements cannot be shown, if the disk is to blame.
+    #[must_use]
+    pub fn failure(&self) -> Option<Unreadable> {
+        self.0.lock().failure.clone()
     }
 
     pub(in crate::keyspace) fn whereabouts(&self) -> Whereabouts {
@@ -143,7 +153,13 @@ impl Tap {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn show<'a>(&self, elements: impl Iterator<Item = Element<'a>>) {
+    /// Says why no more elements will come.
+    pub(super) fn fail(&self, cause: ReadError) {
+        let shown = &mut *self.lock();
+        shown.failure = Some(Unreadable::new(&shown.key, cause));
+    }
+
+    pub(super) fn show<'a>(&self, elements: impl Iterator<Item = Element<'a>>) {
         let shown = &mut *self.lock();
         if !shown.over {
             let mut count = 0;
@@ -401,11 +417,17 @@ impl Value {
             Self::Set(value) => value.can_tap(),
             Self::ZSet(value) => value.is_large(),
             // A stream is copied quickly, because the copy shares its blocks.
-            Self::Stream(value) if value.memory() > IN_PARTS => return Showing::Stream(value.clone()),
+            Self::Stream(value) if value.memory() > IN_PARTS || value.parted().is_some() => {
+                return Showing::Stream(value.clone());
+            }
             Self::Bloom(value) if value.memory() > IN_PARTS => return Showing::Bloom(value.clone()),
             Self::Stream(_) | Self::Bloom(_) => false,
         };
-        if is_large && self.memory() > IN_PARTS { Showing::Elements } else { Showing::Whole }
+        if is_large && (self.memory() > IN_PARTS || self.parted().is_some()) {
+            Showing::Elements
+        } else {
+            Showing::Whole
+        }
     }
 
     /// Sets a tap in the collection, in place of an earlier one of its reader.

@@ -210,8 +210,8 @@ fn is_before(members: &Members, score: f64, name: &[u8]) -> impl Fn(Pair) -> boo
 }
 
 impl Scored {
-    pub(super) fn seeded(seed: Seed) -> Box<Self> {
-        let mut scored = Box::<Self>::default();
+    pub(super) fn seeded(seed: Seed) -> Self {
+        let mut scored = Self::default();
         scored.index.seed = seed;
         scored
     }

@@ -5,9 +5,11 @@ use either::Either;
 use super::element::Encoded;
 use super::fields::Fields;
 use super::intset::IntSet;
+use super::large::Large;
 use super::limits::Limits;
 use super::packed::Packed;
 use super::part::{Element, Reader, Tap};
+use super::parted::Parted;
 use super::{Seed, Text, WALK_FROM};
 use crate::keyspace::compaction::{Mover, Progress, Within};
 use crate::resp::parse_i64;
@@ -21,7 +23,7 @@ pub struct Set(Form);
 enum Form {
     Integers(IntSet),
     Packed(Packed),
-    Table(Box<Fields>),
+    Table(Box<Large<Fields>>),
 }
 
 impl Default for Set {
@@ -33,12 +35,25 @@ impl Default for Set {
 impl Set {
     /// A large one without members.
     pub(super) fn seeded(seed: Seed) -> Self {
-        Self(Form::Table(Fields::seeded(seed)))
+        Self(Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))))
     }
 
     /// A small one without members that is not only for numbers.
     pub(super) fn of_texts() -> Self {
         Self(Form::Packed(Packed::default()))
+    }
+
+    pub(super) fn of_parts(parted: Parted) -> Self {
+        Self(Form::Table(Box::new(Large::Parted(Box::new(parted)))))
+    }
+
+    #[inline]
+    pub(crate) fn parted(&self) -> Option<&Parted> {
+        if let Form::Table(large) = &self.0 { large.parted() } else { None }
+    }
+
+    pub(super) fn parted_mut(&mut self) -> Option<&mut Parted> {
+        if let Form::Table(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
     /// The block of a small one.
@@ -47,10 +62,10 @@ impl Set {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
     }
 
-    /// The table of a large one.
+    /// The table of a large one that is not in parts.
     #[inline]
     pub(super) fn fields(&self) -> Option<&Fields> {
-        if let Form::Table(fields) = &self.0 { Some(fields) } else { None }
+        if let Form::Table(fields) = &self.0 { fields.whole() } else { None }
     }
 
     /// Number of members.
@@ -129,7 +144,7 @@ impl Set {
             self.iter().for_each(|member| packed.push_back(&Encoded::text(&member)));
             self.0 = Form::Packed(packed);
         } else {
-            let mut members = Box::<Fields>::default();
+            let mut members = Box::<Large<Fields>>::default();
             self.iter().for_each(|member| _ = members.set(&member, &[]));
             self.0 = Form::Table(members);
         }

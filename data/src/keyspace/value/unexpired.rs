@@ -26,6 +26,11 @@ impl<'a> Unexpired<'a> {
         self.now != 0
     }
 
+    /// Fields whose time is before this are hidden.
+    pub(crate) fn now(self) -> u64 {
+        self.now
+    }
+
     /// The hash with its hidden fields.
     #[must_use]
     pub fn whole(self) -> &'a Hash {

@@ -48,7 +48,7 @@ impl<'a> ValueRef<'a> {
         if let Self::Str { bytes, .. } = self { Some(bytes) } else { None }
     }
 
-    /// The table of a large hash or set.
+    /// The table of a large hash or set that is not in parts.
     #[inline]
     pub(in crate::keyspace) fn fields(self) -> Option<&'a Fields> {
         match self {
@@ -71,7 +71,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The bytes that the value takes, without what the allocator adds.
+    /// The bytes that the value takes, without what the allocator adds. All its parts count, also those on disk.
     #[must_use]
     pub fn memory(self) -> usize {
         let (inline, beside) = match self {
@@ -83,7 +83,7 @@ impl<'a> ValueRef<'a> {
             Self::Stream(value) => (size_of::<Value>(), value.memory()),
             Self::Bloom(value) => (size_of::<Value>(), value.memory()),
         };
-        inline + beside
+        inline + beside + self.parted().map_or(0, |parted| parted.bytes())
     }
 
     /// A copy.

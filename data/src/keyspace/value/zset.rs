@@ -6,9 +6,11 @@ use std::ops::Range;
 use either::Either;
 
 use super::element::Encoded;
+use super::large::Large;
 use super::limits::Limits;
 use super::packed::Packed;
 use super::part::{Reader, Tap};
+use super::parted::Parted;
 use super::scored::{self, Scored};
 use super::{Seed, Text, WALK_FROM};
 use crate::keyspace::compaction::{Mover, Progress, Within};
@@ -21,7 +23,7 @@ pub struct ZSet(Form);
 enum Form {
     /// Members with their scores, in order.
     Packed(Packed),
-    Scored(Box<Scored>),
+    Scored(Box<Large<Scored>>),
 }
 
 impl Default for ZSet {
@@ -33,12 +35,25 @@ impl Default for ZSet {
 impl ZSet {
     /// A large one without members.
     pub(super) fn seeded(seed: Seed) -> Self {
-        Self(Form::Scored(Scored::seeded(seed)))
+        Self(Form::Scored(Box::new(Large::Whole(Scored::seeded(seed)))))
     }
 
-    /// The seed of a large one.
+    /// The seed of a large one that is not in parts.
     pub(super) fn seed(&self) -> Option<Seed> {
-        if let Form::Scored(scored) = &self.0 { Some(scored.seed()) } else { None }
+        if let Form::Scored(scored) = &self.0 { scored.whole().map(Scored::seed) } else { None }
+    }
+
+    pub(super) fn of_parts(parted: Parted) -> Self {
+        Self(Form::Scored(Box::new(Large::Parted(Box::new(parted)))))
+    }
+
+    #[inline]
+    pub(crate) fn parted(&self) -> Option<&Parted> {
+        if let Form::Scored(large) = &self.0 { large.parted() } else { None }
+    }
+
+    pub(super) fn parted_mut(&mut self) -> Option<&mut Parted> {
+        if let Form::Scored(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
     /// The block of a small one.
@@ -77,7 +92,7 @@ impl ZSet {
     pub(in crate::keyspace) fn warm<'a>(members: impl Iterator<Item = (&'a Self, &'a [u8])>, in_order: bool) {
         let large = members.filter_map(|(set, name)| match &set.0 {
             Form::Packed(_) => None,
-            Form::Scored(scored) => Some((&**scored, name)),
+            Form::Scored(scored) => Some((scored.whole()?, name)),
         });
         scored::warm(large, in_order);
     }
@@ -114,7 +129,7 @@ impl ZSet {
                 insert(packed, member, score);
                 return None;
             }
-            let mut scored = Box::<Scored>::default();
+            let mut scored = Box::<Large<Scored>>::default();
             for (name, score) in packed.pairs() {
                 scored.set(&name.text(), score.score());
             }

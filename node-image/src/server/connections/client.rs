@@ -152,6 +152,8 @@ pub struct Client {
     pub no_touch: bool,
     /// The values on disk that its next requests wait for.
     pub(crate) fetching: crate::server::storage::tiering::Fetching,
+    /// The elements that its last reply still lacks.
+    pub(crate) rest: Option<Box<kv_data::command::LongReply>>,
     /// It is a replica that wants to know which keys are read.
     pub(crate) keeps_warm: bool,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
@@ -250,6 +252,7 @@ impl Client {
             no_evict: false,
             no_touch: false,
             fetching: Default::default(),
+            rest: None,
             keeps_warm: false,
             import_source: false,
             replies: Replies::Sent,

@@ -114,7 +114,8 @@ impl Client {
 
     /// Whether the client must first read its replies before more of its requests run.
     pub(super) fn is_full(&self) -> bool {
-        self.pending() > if self.user == User::Nobody { STRANGER_PAUSE } else { OUTPUT_PAUSE }
+        self.rest.is_some()
+            || self.pending() > if self.user == User::Nobody { STRANGER_PAUSE } else { OUTPUT_PAUSE }
     }
 
     /// Whether to read from a client that does not read its replies. If the client has stopped sending, it will read

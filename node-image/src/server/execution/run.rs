@@ -51,7 +51,7 @@ impl Server {
             }
             Origin::Stream { db } => (db, 0, unheard(void, Protocol::Resp2)),
         };
-        let result = handler(
+        let mut result = handler(
             &mut Ctx {
                 keyspace: &mut self.keyspace,
                 db,
@@ -63,6 +63,11 @@ impl Server {
             },
             args,
         );
+        if is_tiered {
+            let client = if let Origin::Client(key) = origin { Some(key) } else { None };
+            let rest = self.execution.effects.take_rest().zip(client);
+            result = self.end_reads(db, spec, args, result, rest);
+        }
         let wait = self.execution.effects.take_wait().filter(|_| !settings.is_part);
         let (before, mut by) = (self.log.offset(), None);
         if let Origin::Client(key) = origin {

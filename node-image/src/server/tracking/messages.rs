@@ -85,6 +85,7 @@ impl Server {
 
     /// Adds a message to a client's output: behind the reply of its transaction or script, if one is running.
     fn send_frame(&mut self, key: ClientKey, frame: &[u8]) {
+        self.finish_reply(key);
         let later = self.is_executing(key);
         send(&mut self.clients, key, frame, later, &self.tunables);
     }

@@ -17,7 +17,7 @@ fn rewritten() -> Process {
     node
 }
 
-fn rewrite(node: &Process) {
+pub(super) fn rewrite(node: &Process) {
     until("no rewrite is under way", || node.run::<()>(&["BGREWRITEAOF"]).is_ok());
     until("the file is rewritten", || {
         node.info("aof_rewrite_scheduled") == "0" && node.info("aof_rewrite_in_progress") == "0"

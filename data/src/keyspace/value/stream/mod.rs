@@ -6,6 +6,7 @@
 mod group;
 mod id;
 mod node;
+mod older;
 #[cfg(test)]
 mod tests;
 
@@ -15,8 +16,11 @@ use std::sync::Arc;
 pub use group::{Consumer, Group, Pending};
 pub use id::{IdText, StreamId};
 pub use node::{Entry, Node};
+use older::Counted;
+pub(in crate::keyspace) use older::Newest;
 
 use super::Limits;
+use super::parted::Parted;
 use crate::keyspace::compaction::{Mover, Progress, Within, address};
 
 /// What a block takes in memory beside its bytes, including its entry in the map.
@@ -41,6 +45,8 @@ pub struct Stream(Box<Body>);
 struct Body {
     /// The blocks. The key is the ID of the first entry that a block ever had.
     nodes: BTreeMap<StreamId, Arc<Node>>,
+    /// The blocks before those, if the stream is in parts.
+    older: Option<Box<Parted>>,
     groups: BTreeMap<Box<[u8]>, Group>,
     marks: Marks,
     /// Bytes that blocks and groups take.
@@ -95,6 +101,7 @@ impl Stream {
             marks.len += node.live();
             *bytes += NODE_BYTES + node.bytes().len();
             nodes.insert(id, Arc::new(node));
+            self.0.retire_nodes();
         }
         true
     }
@@ -122,33 +129,36 @@ impl Stream {
 
     /// The blocks in their order.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (StreamId, &Node)> {
-        self.0.nodes.iter().map(|(id, node)| (*id, &**node))
+        Counted(self.nodes_after(None), self.0.nodes.len() + self.parted().map_or(0, Parted::len))
     }
 
     /// The blocks behind the one with this ID, in order.
     pub fn nodes_after(&self, id: Option<StreamId>) -> impl Iterator<Item = (StreamId, &Node)> {
         let from = id.map_or(Some(StreamId::MIN), StreamId::next);
         let nodes = from.into_iter().flat_map(|from| self.0.nodes.range(from..));
-        nodes.map(|(id, node)| (*id, &**node))
+        self.0.older_after(id).chain(nodes.map(|(id, node)| (*id, &**node)))
     }
 
-    /// The ID of the block that an entry with this ID belongs to.
-    fn node_of(&self, id: StreamId) -> StreamId {
-        self.0.nodes.range(..=id).next_back().map_or(id, |(node, _)| *node)
+    /// The blocks that may have entries from `from` to `to`.
+    fn nodes_with(
+        &self,
+        from: StreamId,
+        to: StreamId,
+    ) -> impl DoubleEndedIterator<Item = (StreamId, &Node)> + Clone {
+        let start = self.0.nodes.range(..=from).next_back().map_or(from, |(node, _)| *node);
+        let newest = (from <= to).then(|| self.0.nodes.range(start..=to)).into_iter().flatten();
+        self.0.older_nodes(from, to).chain(newest.map(|(id, node)| (*id, &**node)))
     }
 
     /// The entries from `from` to `to`, both included.
     pub fn entries(&self, from: StreamId, to: StreamId) -> impl Iterator<Item = Entry<'_>> + Clone {
-        let start = self.node_of(from);
-        let nodes = (from <= to).then(|| self.0.nodes.range(start..=to)).into_iter().flatten();
-        nodes.flat_map(move |(id, node)| node.entries_from(*id, from)).take_while(move |entry| entry.id <= to)
+        let nodes = self.nodes_with(from, to);
+        nodes.flat_map(move |(id, node)| node.entries_from(id, from)).take_while(move |entry| entry.id <= to)
     }
 
     /// Like [`Stream::entries`], in reverse order.
     pub fn entries_back(&self, from: StreamId, to: StreamId) -> impl Iterator<Item = Entry<'_>> + Clone {
-        let start = self.node_of(from);
-        let nodes = (from <= to).then(|| self.0.nodes.range(start..=to).rev()).into_iter().flatten();
-        let entries = nodes.flat_map(|(id, node)| node.entries_back(*id));
+        let entries = self.nodes_with(from, to).rev().flat_map(|(id, node)| node.entries_back(id));
         entries.skip_while(move |entry| entry.id > to).take_while(move |entry| entry.id >= from)
     }
 
@@ -205,14 +215,15 @@ impl Stream {
         if marks.len == 1 {
             marks.first = id;
         }
+        self.0.retire_nodes();
     }
 
     /// Deletes an entry. Returns whether it was there.
     pub fn delete(&mut self, id: StreamId) -> bool {
-        let own = self.node_of(id);
-        let found = self.get(id).map(node::Gone::from);
+        let Some((own, node)) = self.0.node_with(id) else { return false };
+        let found = node.entries_from(own, id).next().filter(|entry| entry.id == id).map(node::Gone::from);
         let Some(gone) = found else { return false };
-        self.delete_in(own, &[gone]);
+        self.delete_in(own, node, &[gone]);
         self.0.marks.deleted = self.0.marks.deleted.max(id);
         if self.0.marks.first == id {
             self.find_first();
@@ -221,29 +232,37 @@ impl Stream {
     }
 
     /// Deletes entries of one block. The block is removed with its last entry.
-    fn delete_in(&mut self, own: StreamId, gone: &[node::Gone]) {
-        let Body { nodes, marks, bytes, .. } = &mut *self.0;
-        let Some(node) = nodes.get_mut(&own) else { return };
-        if node.live() == gone.len() {
-            return self.delete_node(own);
+    fn delete_in(&mut self, own: StreamId, old: Arc<Node>, gone: &[node::Gone]) {
+        if old.live() == gone.len() {
+            return self.delete_node(own, &old);
         }
-        let node = Arc::make_mut(node);
-        *bytes -= node.bytes().len();
-        node.delete(gone);
-        *bytes += node.bytes().len();
+        let Body { nodes, older, marks, bytes, .. } = &mut *self.0;
+        if let Some(node) = nodes.get_mut(&own) {
+            drop(old); // so that the block need not be copied
+            let node = Arc::make_mut(node);
+            *bytes -= node.bytes().len();
+            node.delete(gone);
+            *bytes += node.bytes().len();
+        } else if let Some(older) = older {
+            let mut node = Node::clone(&old);
+            node.delete(gone);
+            older.put_node(own, Some(&old), Some(&node));
+        }
         marks.len -= gone.len();
     }
 
-    fn delete_node(&mut self, own: StreamId) {
-        let Body { nodes, marks, bytes, .. } = &mut *self.0;
-        if let Some(node) = nodes.remove(&own) {
-            marks.len -= node.live();
+    fn delete_node(&mut self, own: StreamId, node: &Node) {
+        let Body { nodes, older, marks, bytes, .. } = &mut *self.0;
+        marks.len -= node.live();
+        if nodes.remove(&own).is_some() {
             *bytes -= NODE_BYTES + node.bytes().len();
+        } else if let Some(older) = older {
+            older.put_node(own, Some(node), None);
         }
     }
 
     fn find_first(&mut self) {
-        let first = self.entries(StreamId::MIN, StreamId::MAX).next().map(|entry| entry.id);
+        let first = self.0.first_node().and_then(|(id, node)| node.entries(id).next().map(|entry| entry.id));
         self.0.marks.first = first.unwrap_or_default();
     }
 
@@ -251,11 +270,11 @@ impl Stream {
     /// number of entries, unless it is 0.
     pub fn trim(&mut self, trim: Trim, whole: bool, most: usize) -> usize {
         let before = self.len();
-        while let Some((own, node)) = self.0.nodes.first_key_value().map(|(id, node)| (*id, Arc::clone(node)))
+        while !matches!(trim, Trim::Len(wanted) if self.len() <= wanted)
+            && let Some((own, node)) = self.0.first_node()
         {
             let (live, len) = (node.live(), self.len());
-            let is_done = matches!(trim, Trim::Len(wanted) if len <= wanted);
-            if is_done || (most > 0 && before - len + live > most) {
+            if most > 0 && before - len + live > most {
                 break;
             }
             let goes = match trim {
@@ -263,7 +282,7 @@ impl Stream {
                 Trim::From(id) => node.last(own).is_none_or(|last| last < id),
             };
             if goes {
-                self.delete_node(own);
+                self.delete_node(own, &node);
                 continue;
             }
             if !whole {
@@ -272,8 +291,7 @@ impl Stream {
                     Trim::From(id) => node.entries(own).take_while(|entry| entry.id < id).count(),
                 };
                 let gone: Vec<_> = node.entries(own).take(surplus).map(node::Gone::from).collect();
-                drop(node);
-                self.delete_in(own, &gone);
+                self.delete_in(own, node, &gone);
             }
             break;
         }
@@ -406,16 +424,21 @@ impl Stream {
 
     /// About how many blocks of memory the stream has.
     pub(super) fn blocks(&self) -> usize {
-        self.0.nodes.len() + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
+        self.nodes().len() + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
     }
 
     pub(super) fn memory(&self) -> usize {
         let nodes = tree_bytes(self.0.nodes.len(), size_of::<(StreamId, Arc<Node>)>());
         let groups = tree_bytes(self.0.groups.len(), size_of::<(Box<[u8]>, Group)>());
-        size_of::<Self>() + size_of::<Body>() + nodes + groups + self.0.bytes
+        size_of::<Self>()
+            + size_of::<Body>()
+            + nodes
+            + groups
+            + self.0.bytes
+            + self.parted().map_or(0, size_of_val)
     }
 
-    /// Continues to compact the groups (part 0) and the blocks (1).
+    /// Continues to compact the groups (part 0), the newest blocks (1) and the parts (2).
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         if *at == Within::default() {
             mover.boxed(&mut self.0);
@@ -430,7 +453,8 @@ impl Stream {
             mover.each(&mut at.index, self.0.groups.values_mut(), |mover, group| group.compact(mover))?;
             at.part = 1;
         }
-        for (index, (id, node)) in self.0.nodes.range_mut(at.id..).enumerate() {
+        let is_newest = at.part == 1;
+        for (index, (id, node)) in self.0.nodes.range_mut(at.id..).enumerate().take_while(|_| is_newest) {
             at.id = *id;
             if index > 0 {
                 mover.go_on()?;
@@ -439,6 +463,10 @@ impl Stream {
                 node.compact(mover);
             }
         }
-        Progress::Continue(())
+        let Some(older) = &mut self.0.older else { return Progress::Continue(()) };
+        let mut within = Within { index: if is_newest { 0 } else { at.index }, ..Within::default() };
+        let progress = older.compact(&mut within, mover);
+        (at.part, at.index) = (2, within.index);
+        progress
     }
 }

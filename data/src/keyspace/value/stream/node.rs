@@ -160,6 +160,11 @@ impl Node {
         is_right.then_some((node, last))
     }
 
+    /// A block from the bytes that [`Node::bytes`] has returned.
+    pub(in crate::keyspace::value) fn stored(bytes: &[u8]) -> Self {
+        Self { bytes: bytes.to_vec() }
+    }
+
     /// The bytes that a snapshot stores.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::entries::{Elements, PART, is_indivisible, push_expiry, push_removal};
 use super::streams::StreamCursor;
+use crate::keyspace::tier::Unreadable;
 use crate::keyspace::value::{Bloom, Element, Part, Stream};
 use crate::keyspace::{At, Keyspace, Showing};
 use crate::persist::rdb::bloom_header;
@@ -33,7 +34,7 @@ pub(super) struct Large {
 }
 
 /// The result of a step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sent {
     /// More is to come.
     Part,
@@ -41,6 +42,8 @@ pub(super) enum Sent {
     All,
     /// The value was removed or replaced, so the key must be sent again.
     Lost,
+    /// A part of the value cannot be read from the disk. The move must fail.
+    Unreadable(Unreadable),
 }
 
 /// The part of a value that is still to be sent.
@@ -179,7 +182,7 @@ impl Rest {
                 if is_drained && left == 0 {
                     lock(shown).elements.end(out);
                 } else if is_drained && !keyspace.show_more(part) {
-                    return Sent::Lost;
+                    return part.failure().map_or(Sent::Lost, Sent::Unreadable);
                 }
                 is_drained && left == 0
             }
@@ -190,7 +193,12 @@ impl Rest {
                 *done += part.len();
                 part.len() == rest.len()
             }
-            Self::Stream { stream, cursor } => cursor.step(out, key, stream),
+            Self::Stream { stream, cursor } => {
+                match stream.read_checked(key, |stream| cursor.step(out, key, stream)) {
+                    Ok(is_last) => is_last,
+                    Err(error) => return Sent::Unreadable(error),
+                }
+            }
             Self::Bloom { bloom, done } => {
                 if *done == 0 {
                     encode(out, &[b"BF.LOADCHUNK", key, b"1", &bloom_header(bloom)]);

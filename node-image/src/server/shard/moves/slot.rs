@@ -134,6 +134,7 @@ impl SlotCopy {
             match sent {
                 Sent::Part => {}
                 Sent::Lost => self.give_up(keyspace),
+                Sent::Unreadable(error) => batch.failure = Some(error),
                 Sent::All => self.large = None,
             }
         } else {
@@ -203,7 +204,7 @@ impl SlotCopy {
             keyspace.scan_slot(db, slot, self.cursor, |entry| {
                 found += 1;
                 if entry.stub().map_or_else(
-                    || entry.value.memory() <= SMALL,
+                    || entry.value.memory() <= SMALL && !entry.value.is_in_parts(),
                     |stub| stub.locator.size() <= SMALL_ON_DISK,
                 ) {
                     let added = self.ahead.with_value(keyspace, &entry, |entry| batch.add(out, entry));

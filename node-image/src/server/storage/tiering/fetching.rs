@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use kv_data::command::row::Need;
+use kv_data::command::{LongReply, parts};
 use kv_disk::Locator;
 use smallvec::SmallVec;
 
 use super::readers::Readers;
-use crate::command::{Args, CommandError, CommandSpec, Flags, as_asked, table};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, table};
 use crate::keyspace::At;
+use crate::keyspace::tier::Fetch;
 use crate::server::{Blocked, ClientKey, Mailbox, Server, User};
 
 /// A client's further requests get their values later when those of the first ones take this part of the memory.
@@ -24,6 +26,8 @@ pub(crate) struct Fetching {
     left: u32,
     /// For how many requests they are. These run afterwards whatever has become of the values, so that no client waits for ever.
     requests: u8,
+    /// The parts that it waits for may tell of further ones, so its requests are looked at once more.
+    looks_again: bool,
 }
 
 impl Fetching {
@@ -48,15 +52,21 @@ impl Fetches {
     }
 }
 
-/// A value to read: its database, key and record.
-type Wanted = (usize, Box<[u8]>, Locator);
+/// What the next requests of a client lack.
+#[derive(Default)]
+struct Wanted {
+    fetches: Vec<Fetch>,
+    /// For how many requests these are.
+    requests: usize,
+    /// See [`parts::Missing::leads_on`].
+    leads_on: bool,
+}
 
-/// The keys of a request whose values it needs.
-fn needed<'a>(spec: &'static CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> {
+/// The indices of the keys whose values a request needs.
+fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterator<Item = usize> {
     let spec = as_asked(spec, args);
     let keys = spec.has_keys().then(|| table::details(spec).keys(spec.keys, args)).into_iter().flatten();
-    keys.filter(|(_, access)| !matches!(access.need, Need::Overwrite | Need::Metadata))
-        .map(move |(at, _)| args.at(at))
+    keys.filter(|(_, access)| !matches!(access.need, Need::Overwrite | Need::Metadata)).map(|(at, _)| at)
 }
 
 impl Server {
@@ -70,7 +80,7 @@ impl Server {
     ) -> Result<(), CommandError> {
         self.spill_if_behind();
         let at = At { db, now: self.clock.unix_ms };
-        for key in needed(spec, args) {
+        for key in needed(spec, args).map(|at| args.at(at)) {
             let outcome = self.keyspace.load_value(at, key);
             let Some(tiering) = &mut self.storage.tiering else { break };
             if tiering.counts.note_load(&outcome) && spec.flags.contains(Flags::READONLY) {
@@ -78,7 +88,31 @@ impl Server {
             }
             outcome?;
         }
+        self.keyspace.begin_command();
+        self.storage.tiering.iter_mut().for_each(|tiering| tiering.counts.begin_command(&tiering.parts));
         Ok(())
+    }
+
+    /// Called directly after the handler of a command, with its result. If that has lacked a part of a collection, the result is the
+    /// error. `rest` is what its reply still lacks, and for whom.
+    #[inline(never)]
+    pub(in crate::server) fn end_reads(
+        &mut self,
+        db: usize,
+        spec: &CommandSpec,
+        args: Args<'_>,
+        result: CommandResult,
+        rest: Option<(Box<LongReply>, ClientKey)>,
+    ) -> CommandResult {
+        let outcome = self.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
+        let outcome =
+            outcome.and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(key, rest)));
+        let Some(tiering) = &mut self.storage.tiering else { return result };
+        tiering.counts.end_command(&tiering.parts);
+        let Err(error) = outcome else { return result };
+        tiering.counts.note_error(&error);
+
+        Err(error.into())
     }
 
     /// `kv-tiering-all-cold`: spills the values of a command that has run.
@@ -104,21 +138,27 @@ impl Server {
             client.blocked = Some(Blocked::Pause);
             return 0;
         }
-        if let served @ 1.. = std::mem::take(&mut client.fetching.requests) {
-            return count.min(served.into());
+        let (served, is_second) = (
+            usize::from(std::mem::take(&mut client.fetching.requests)),
+            std::mem::take(&mut client.fetching.looks_again),
+        );
+        let count = if served > 0 { count.min(served) } else { count };
+        if served > 0 && !is_second {
+            return count;
         }
         // The stream of another node is not held, because changes of role rely on all of it being applied.
         let (id, can_be_held) = (client.id, !client.is_applied() && !client.hung_up);
-        let (wanted, served) = self.cold_values_of(key, requests);
-        if wanted.is_empty() {
+        let Wanted { fetches, requests: served, leads_on } = self.cold_values_of(key, requests.take(count));
+        if fetches.is_empty() {
             return count;
         }
-        let left = wanted.len() as u32;
-        wanted.into_iter().for_each(|(db, name, locator)| self.fetch(db, &name, locator, Some((key, id))));
+        let left = fetches.len() as u32;
+        fetches.into_iter().for_each(|fetch| self.start_fetch(fetch, Some((key, id))));
         let Some(client) = self.clients.get_mut(key) else { return count };
         client.fetching.left += left;
         if can_be_held {
             (client.fetching.requests, client.blocked) = (served as u8, Some(Blocked::Pause));
+            client.fetching.looks_again = leads_on && !is_second;
             return 0;
         }
         while self.clients.get(key).is_some_and(|client| client.fetching.waits()) {
@@ -128,15 +168,15 @@ impl Server {
         count
     }
 
-    /// The cold values of the first requests, and the number of these requests.
+    /// The cold values and parts of the first requests.
     fn cold_values_of<'a>(
         &self,
         key: ClientKey,
         requests: impl Iterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
-    ) -> (Vec<Wanted>, usize) {
-        let (mut wanted, mut served) = (Vec::new(), 0);
-        let Some(client) = self.clients.get(key).filter(|_| self.keyspace.cold().keys > 0) else {
-            return (wanted, 0);
+    ) -> Wanted {
+        let (mut wanted, mut served) = (Wanted::default(), 0);
+        let Some(client) = self.clients.get(key).filter(|_| self.keyspace.uses_disk()) else {
+            return wanted;
         };
         let (mut db, mut room) =
             (client.db, self.memory_limit().map_or(u64::MAX, |limit| limit / AHEAD_PART));
@@ -145,13 +185,21 @@ impl Server {
             if spec.name == "select" {
                 db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok()).unwrap_or(db);
             }
-            for name in needed(spec, args) {
-                let entry = self.keyspace.peek(At { db, now: self.clock.unix_ms }, name);
-                if let Some(stub) = entry.and_then(|entry| entry.stub()) {
-                    room = room.saturating_sub(stub.locator.size() as u64);
-                    wanted.push((db, name.into(), stub.locator));
+            let before = wanted.fetches.len();
+            for at in needed(spec, args) {
+                let Some(entry) = self.keyspace.peek(At { db, now: self.clock.unix_ms }, args.at(at)) else {
+                    continue;
+                };
+                if let Some(stub) = entry.stub() {
+                    wanted.fetches.extend(self.keyspace.fetch(db, entry.key, stub.locator));
+                } else if entry.value.is_in_parts() {
+                    let missing = parts::missing(&self.keyspace, spec.name, args, at, &entry);
+                    wanted.fetches.extend(missing.fetches);
+                    wanted.leads_on |= missing.leads_on;
                 }
             }
+            let new = wanted.fetches.iter().skip(before);
+            room = room.saturating_sub(new.map(|fetch| fetch.locator().size() as u64).sum());
             room > 0
         };
         let open = client.session.as_ref().and_then(|session| session.transaction.as_ref());
@@ -165,21 +213,20 @@ impl Server {
                 break;
             }
         }
-        (wanted, served)
+        Wanted { requests: served, ..wanted }
     }
 
-    /// Begins to read a cold value, unless that has begun. `waiter` is the key and the id of a client that waits for it.
-    pub(super) fn fetch(
-        &mut self,
-        db: usize,
-        key: &[u8],
-        locator: Locator,
-        waiter: Option<(ClientKey, u64)>,
-    ) {
+    /// Begins to read a cold value.
+    pub(super) fn fetch(&mut self, db: usize, key: &[u8], locator: Locator) {
+        self.keyspace.fetch(db, key, locator).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
+    }
+
+    /// Begins a read, unless it has begun. `waiter` is the key and the id of a client that waits for it.
+    pub(super) fn start_fetch(&mut self, fetch: Fetch, waiter: Option<(ClientKey, u64)>) {
         let Some(tiering) = &mut self.storage.tiering else { return };
         let Fetches { readers, running } = &mut tiering.fetches;
-        let waiters = running.entry(locator).or_insert_with(|| {
-            self.keyspace.fetch(db, key, locator).into_iter().for_each(|fetch| readers.start(fetch));
+        let waiters = running.entry(fetch.locator()).or_insert_with(|| {
+            readers.start(fetch);
             SmallVec::new()
         });
         waiters.extend(waiter);
@@ -192,7 +239,7 @@ impl Server {
         if let Some(stub) =
             self.keyspace.peek(At { db, now: 0 }, key).filter(|_| is_calm).and_then(|entry| entry.stub())
         {
-            self.fetch(db, key, stub.locator, None);
+            self.fetch(db, key, stub.locator);
         }
     }
 

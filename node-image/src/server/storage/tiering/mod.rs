@@ -2,6 +2,7 @@
 //! `keyspace/tier` of kv-data.
 
 mod fetching;
+mod long_replies;
 mod readers;
 mod report;
 mod room;
@@ -18,8 +19,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub(crate) use fetching::Fetching;
 pub(crate) use warming::WARM;
 
-use crate::keyspace::tier::Tier;
-use crate::server::Server;
+use crate::keyspace::tier::{Parts, Tier};
+use crate::server::{ClientKey, Server};
 use crate::warning;
 
 /// The folder of the segments, in `dir`.
@@ -28,6 +29,7 @@ const FOLDER: &str = "values";
 /// The state of a node that has, or may have, values on disk.
 pub(crate) struct Tiering {
     store: Arc<Store>,
+    parts: Arc<Parts>,
     /// `kv-tiering`. Without it values only come back.
     is_on: bool,
     /// `kv-tiering-all-cold`
@@ -37,6 +39,8 @@ pub(crate) struct Tiering {
     upkeep: upkeep::Upkeep,
     warming: warming::Warming,
     counts: report::Counts,
+    /// The clients that may lack a part of a reply.
+    long_replies: Vec<ClientKey>,
 }
 
 /// Why `kv-tiering` cannot be changed.
@@ -75,6 +79,8 @@ impl Server {
         let mailbox = self.mailbox();
         let store = Store::open(&self.values_dir(), move || mailbox.wake())?;
         self.storage.tiering = Some(Box::new(Tiering {
+            parts: Parts::new(Arc::clone(&store)),
+            long_replies: Vec::new(),
             store,
             is_on: false,
             is_all_cold: false,
@@ -93,7 +99,7 @@ impl Server {
             (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
         match (wanted.bool("kv-tiering"), self.storage.tiering.is_some()) {
             (true, false) => Ok(self.open_tiering()?),
-            (false, true) if max > 0 && data > room::target(max) && self.keyspace.cold().keys > 0 => {
+            (false, true) if max > 0 && data > room::target(max) && self.keyspace.uses_disk() => {
                 Err(TieringError::TooLarge { data })
             }
             _ => Ok(()),
@@ -107,6 +113,7 @@ impl Server {
         let is_known = self.keyspace.tier().is_some();
         tiering.is_on = self.config.settings.bool("kv-tiering");
         tiering.is_all_cold = tiering.is_on && self.config.settings.bool("kv-tiering-all-cold");
+        tiering.parts.set_all_cold(tiering.is_all_cold);
         if let Some(tier) = self.tier().filter(|_| is_known || !self.is_walking()) {
             self.keyspace.set_tier(tier);
         }
@@ -117,7 +124,7 @@ impl Server {
     pub(in crate::server) fn tier(&self) -> Option<Tier> {
         let tiering = self.storage.tiering.as_ref()?;
         let budget = self.memory_limit().filter(|_| tiering.is_on).map(|limit| room::target(limit) as usize);
-        Some(Tier { store: Arc::clone(&tiering.store), budget })
+        Some(Tier { store: Arc::clone(&tiering.store), budget, parts: Arc::clone(&tiering.parts) })
     }
 
     /// Whether the node has, or may have, values on disk.

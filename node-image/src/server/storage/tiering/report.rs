@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::health::Metric;
-use crate::keyspace::tier::Unreadable;
+use crate::keyspace::tier::{Parts, Unreadable};
 use crate::server::Server;
 use crate::warning;
 
@@ -15,6 +15,8 @@ pub(super) struct Counts {
     read_errors: u64,
     /// Values that were read for commands which have not run yet. These will find them in memory, but have no hit.
     unclaimed: u64,
+    /// [`Parts::blocking_reads`] before the present command.
+    part_reads: u64,
     last_error: String,
     pub(super) compacted: u64,
 }
@@ -33,14 +35,26 @@ impl Counts {
             Ok(Some(false)) if self.unclaimed > 0 => self.unclaimed -= 1,
             Ok(Some(false)) => self.hits += 1,
             Ok(Some(true)) => (self.reads, self.blocking_reads) = (self.reads + 1, self.blocking_reads + 1),
-            Err(error) => {
-                if self.read_errors.is_power_of_two() || self.read_errors == 0 {
-                    warning!("{error}");
-                }
-                (self.read_errors, self.last_error) = (self.read_errors + 1, error.to_string());
-            }
+            Err(error) => self.note_error(error),
         }
         self.hits > hits
+    }
+
+    pub(super) fn note_error(&mut self, error: &Unreadable) {
+        if self.read_errors.is_power_of_two() || self.read_errors == 0 {
+            warning!("{error}");
+        }
+        (self.read_errors, self.last_error) = (self.read_errors + 1, error.to_string());
+    }
+
+    pub(super) fn begin_command(&mut self, parts: &Parts) {
+        self.part_reads = parts.blocking_reads();
+    }
+
+    /// Counts the parts that a command has read by itself.
+    pub(super) fn end_command(&mut self, parts: &Parts) {
+        let reads = parts.blocking_reads() - self.part_reads;
+        (self.reads, self.blocking_reads) = (self.reads + reads, self.blocking_reads + reads);
     }
 }
 
@@ -61,6 +75,12 @@ impl Server {
                 "kv_tiering_cold_keys",
                 "Keys whose values are only on disk.",
                 self.keyspace.cold().keys as u64,
+            ),
+            (
+                "keys_in_parts",
+                "kv_tiering_keys_in_parts",
+                "Collections that are kept in parts.",
+                self.keyspace.cold().in_parts as u64,
             ),
             ("cold_bytes", "kv_tiering_cold_bytes", "Bytes of the live values on disk.", space.live),
             (

@@ -36,7 +36,9 @@ impl Server {
     /// Whether [`Server::step_tiering`] has work that should not wait for an event.
     pub(in crate::server) fn has_tiering_work(&self) -> bool {
         self.storage.tiering.as_ref().is_some_and(|tiering| {
-            self.is_spilling() || tiering.upkeep.relocation.as_ref().is_some_and(|job| !job.waits())
+            self.is_spilling()
+                || self.has_replies_to_continue()
+                || tiering.upkeep.relocation.as_ref().is_some_and(|job| !job.waits())
         })
     }
 
@@ -47,6 +49,7 @@ impl Server {
             self.fetch_if_cold(db, &key);
         }
         self.bring_values_back();
+        self.continue_replies();
         let Some(tiering) = &mut self.storage.tiering else { return };
         let (upkeep, commands) = (&mut tiering.upkeep, self.stats.commands);
         if let Some(job) = &mut upkeep.relocation
@@ -81,7 +84,8 @@ impl Server {
                 .leave_disk(&mut hand, |db, key, locator| wanted.push((db, key.to_vec(), locator)))
                 .max(1);
         }
-        wanted.into_iter().for_each(|(db, key, locator)| self.fetch(db, &key, locator, None));
+        wanted.into_iter().for_each(|(db, key, locator)| self.fetch(db, &key, locator));
+        self.keyspace.bring_parts_back(READS).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
         self.storage.tiering.iter_mut().for_each(|tiering| tiering.upkeep.hand = hand);
     }
 

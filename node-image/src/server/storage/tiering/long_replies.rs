@@ -1,0 +1,88 @@
+//! Makes the replies with many elements of a collection in parts while their clients take them. Other clients go on meanwhile.
+
+use std::time::{Duration, Instant};
+
+use kv_data::command::LongReply;
+
+use crate::keyspace::tier::Unreadable;
+use crate::resp::Reply;
+use crate::server::{Client, ClientKey, Kind, Server};
+
+/// How many bytes may wait for a client.
+const AHEAD: usize = 128 * 1024;
+/// For how long one reply is continued in a tick.
+const SLICE: Duration = Duration::from_micros(300);
+
+impl Client {
+    /// Whether it lacks a part of a reply, and has room for that.
+    fn takes_more(&self) -> bool {
+        let is_held = self.held.as_ref().is_some_and(|held| held.waits());
+        self.rest.is_some() && self.pending() < AHEAD && !is_held && !self.doomed
+    }
+}
+
+impl Server {
+    /// Takes the rest of the reply to a client's command.
+    ///
+    /// # Errors
+    /// If it is made at once, and a part cannot be read.
+    pub(super) fn continue_reply(&mut self, key: ClientKey, rest: Box<LongReply>) -> Result<(), Unreadable> {
+        let client = self.clients.get_mut(key).filter(|client| !client.replies.are_muted());
+        let Some((client, tiering)) = client.zip(self.storage.tiering.as_mut()) else { return Ok(()) };
+        // Transactions and scripts need the whole reply now, and messages must not come in between.
+        if client.session.is_some() || !matches!(client.kind, Kind::Normal) {
+            return rest.finish(&mut client.reply(&self.tunables));
+        }
+        client.rest = Some(rest);
+        tiering.long_replies.push(key);
+        Ok(())
+    }
+
+    pub(super) fn has_replies_to_continue(&self) -> bool {
+        let mut keys = self.storage.tiering.iter().flat_map(|tiering| &tiering.long_replies);
+        keys.any(|key| self.clients.get(*key).is_some_and(Client::takes_more))
+    }
+
+    /// The work of one tick.
+    pub(super) fn continue_replies(&mut self) {
+        let Some(tiering) = self.storage.tiering.as_mut().filter(|tiering| !tiering.long_replies.is_empty())
+        else {
+            return;
+        };
+        tiering.long_replies.retain(|key| self.clients.get(*key).is_some_and(|client| client.rest.is_some()));
+        for key in tiering.long_replies.clone() {
+            let began = Instant::now();
+            self.add_to_reply(key, |client| client.takes_more() && began.elapsed() < SLICE);
+        }
+    }
+
+    /// Completes the client's long reply, because something else must follow it.
+    #[cold]
+    pub(in crate::server) fn finish_reply(&mut self, key: ClientKey) {
+        self.add_to_reply(key, |_| true);
+    }
+
+    fn add_to_reply(&mut self, key: ClientKey, goes_on: impl Fn(&Client) -> bool) {
+        let Some(client) = self.clients.get_mut(key).filter(|client| goes_on(client)) else { return };
+        let (start, mut outcome) = (client.output.len(), Ok(true));
+        while let Some(rest) = &mut client.rest {
+            outcome = rest.step(&mut Reply::new(&mut client.output, client.protocol));
+            client.rest.take_if(|_| outcome != Ok(true));
+            if !goes_on(client) {
+                break;
+            }
+        }
+        if let Err(error) = &outcome {
+            // The head has promised more elements, so the connection is of no further use.
+            Reply::new(&mut client.output, client.protocol).error(format!("ERR {error}"));
+            client.closing = true;
+            self.storage.tiering.iter_mut().for_each(|tiering| tiering.counts.note_error(error));
+        }
+        // The head of the reply waits for other nodes, if anything must.
+        client.note_plain(start);
+        self.clients.queue_write(key);
+        if outcome == Ok(false) {
+            self.clients.wake(key);
+        }
+    }
+}
