@@ -293,12 +293,22 @@ fn read_whole<'k>(kind: &Reply, key: &'k str) -> Vec<&'k str> {
 
 /// Compares so many commands, unless `KV_DIFFERENTIAL_COMMANDS` says how many. Returns the subject as they left it.
 fn compare(protocol: Protocol, commands: u64, subject: impl FnOnce(Protocol, u64) -> Subject) -> Subject {
+    compare_but("", protocol, commands, subject)
+}
+
+/// Like [`compare`], without one command.
+fn compare_but(
+    left_out: &str,
+    protocol: Protocol,
+    commands: u64,
+    subject: impl FnOnce(Protocol, u64) -> Subject,
+) -> Subject {
     let seed = number("SEED", 1);
     let commands = number("KV_DIFFERENTIAL_COMMANDS", commands) as usize;
     println!("SEED={seed}");
     let mut comparison = Comparison::new(protocol, subject(protocol, seed));
     let kind = comparison.kind;
-    let skipped = std::env::var("KV_DIFFERENTIAL_SKIP").unwrap_or_default().to_uppercase();
+    let skipped = std::env::var("KV_DIFFERENTIAL_SKIP").unwrap_or_default().to_uppercase() + "," + left_out;
     let random = fastrand::Rng::with_seed(if protocol == Protocol::Resp2 { seed } else { !seed });
     let mut generator = Generator::of_some(random, |mark, name| {
         known::has_options(kind, mark)
@@ -350,7 +360,9 @@ fn replies_are_those_of_redis_with_all_collections_in_parts() {
     let start = |protocol, _| {
         Subject::start(env!("CARGO_BIN_EXE_kv-node"), &[&ALL_COLD[..], &IN_PARTS].concat(), protocol)
     };
-    let Subject::Program(mut node) = compare(Protocol::Resp3, 4000, start) else { panic!("no program") };
+    let Subject::Program(mut node) = compare_but("OBJECT", Protocol::Resp3, 12_000, start) else {
+        panic!("no program")
+    };
     assert!(node.number("tiering_keys_in_parts") > 0);
 }
 

@@ -186,7 +186,7 @@ impl Parted {
     ) -> u64 {
         let from = cursor.saturating_sub(OWN_CURSOR);
         let (mut shown, mut last, mut next) = (0, None, 0);
-        let start = self.main.spot(To::Key((from, &[]))).map_or(0, |spot| spot.start);
+        let start = self.main.spot(To::Turn(&|key| key <= (from, &[]))).map_or(0, |spot| spot.start);
         self.main.each(&self.reads, start..self.len(), false, |entry| {
             if shown >= count.max(1) && last != Some(entry.order) {
                 next = OWN_CURSOR + entry.order;

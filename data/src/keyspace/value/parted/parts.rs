@@ -3,6 +3,8 @@
 //! A part has a slot here. Its content is a record and the changes since that was written, so a change needs no read and no write.
 //! Nothing in this module alters a content. Therefore it works without the collections, also for their copies.
 
+mod spilling;
+
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -13,8 +15,6 @@ use kv_disk::{Locator, ReadError, Store};
 use super::block::{self, Block, Content};
 use crate::keyspace::compaction::Mover;
 
-/// The tag of the records of parts.
-const TAG: u8 = 15;
 /// A part with more bytes is split, and the same in tests with `kv-tiering-all-cold`.
 const PART_BYTES: usize = 8 * 1024;
 const PART_BYTES_IN_TESTS: usize = 128;
@@ -23,8 +23,6 @@ const IN_TREE: usize = 132;
 const BESIDE_BLOCK: usize = 48;
 /// How many slots are visited in a step.
 const STEP: usize = 16 * 1024;
-/// A single command makes room by itself when its parts take this part of the memory.
-const COMMAND_PART: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slot {
@@ -72,10 +70,7 @@ struct Slots {
     all: Vec<Slot>,
     vacant: Vec<u32>,
     totals: Totals,
-    /// The slot that leaves memory next, unless it was used since the hand last came by.
-    hand: usize,
-    /// How many slots the hand has passed since it last freed anything.
-    passed: usize,
+    hand: spilling::Hand,
 }
 
 impl Slots {
@@ -89,6 +84,9 @@ impl Slots {
         totals.changes = totals.changes + after.changes - before.changes;
         totals.changed = totals.changed + after.changed - before.changed;
         totals.records = totals.records + after.records - before.records;
+        let (changes, cached) =
+            (after.changes.saturating_sub(before.changes), after.cached.saturating_sub(before.cached));
+        self.hand.note_growth(changes, cached, *totals);
         record
             .filter(|record| slot.record != Some(*record))
             .into_iter()
@@ -285,85 +283,6 @@ impl Parts {
         self.grown.store(0, Relaxed);
     }
 
-    /// Within a command that uses many parts: lets as much leave memory as has come, and waits for the disk.
-    pub(super) fn make_room(&self) {
-        let (grown, most) = (self.grown.load(Relaxed), self.budget.load(Relaxed) / COMMAND_PART);
-        if grown <= most {
-            return;
-        }
-        self.forget_growth();
-        let mut left = grown;
-        while left > 0
-            && let Some(freed) = self.spill(left, self.store.wait(most as u64).is_ok())
-        {
-            left = left.saturating_sub(freed);
-        }
-    }
-
-    /// Lets up to about `wanted` bytes of idle parts leave memory; without `may_write` only copies of records. Returns how many did,
-    /// or `None` if no more can.
-    pub(in crate::keyspace) fn spill(&self, wanted: usize, may_write: bool) -> Option<usize> {
-        self.with(|slots| {
-            let (before, Totals { cached, changes, changed, .. }) = (slots.resident(), slots.totals);
-            if cached == 0 && (changes == 0 || !may_write) {
-                return None;
-            }
-            // A few changes are not worth a new record. They stay until they have more memory than the cache; then the larger ones go.
-            let least = if changes > cached { changes / changed.max(1) } else { self.part_bytes() / 4 };
-            for _ in 0..STEP.min(slots.all.len()) {
-                slots.hand = (slots.hand + 1) % slots.all.len();
-                slots.passed += 1;
-                let Some(slot) = slots.all.get_mut(slots.hand) else { break };
-                let Totals { cached, changes, .. } = slot.totals();
-                let writes = may_write && changes > 0 && (changes >= least || slot.record.is_none());
-                if std::mem::take(&mut slot.is_used) || (cached == 0 && !writes) {
-                    continue;
-                }
-                slots.change(&self.store, slots.hand, |slot| self.evict(slot, writes));
-                if before.saturating_sub(slots.resident()) >= wanted {
-                    break;
-                }
-            }
-            let freed = before.saturating_sub(slots.resident());
-            if freed > 0 {
-                slots.passed = 0;
-            } else if slots.passed > 2 * slots.all.len() {
-                slots.passed = 0;
-                return None;
-            }
-            Some(freed)
-        })
-    }
-
-    /// `kv-tiering-all-cold`: lets everything leave memory, but for changes that are small beside their record.
-    pub(in crate::keyspace) fn spill_all(&self) {
-        self.with(|slots| {
-            for index in 0..slots.all.len() {
-                slots.change(&self.store, index, |slot| {
-                    let changes = block::bytes(&slot.content.changes).len();
-                    self.evict(slot, changes > slot.record.map_or(0, |record| record.size() / 2));
-                });
-            }
-        });
-    }
-
-    /// Drops the copy of a record. With `writes` the changes go into a new record first, if the old one can be read.
-    fn evict(&self, slot: &mut Slot, writes: bool) {
-        if writes && let Some(record) = slot.missing() {
-            slot.content.stored = self.store.read(record).ok().map(Arc::new);
-        }
-        if writes && slot.missing().is_none() {
-            let record = match slot.record {
-                Some(_) => self.store.append(TAG, &block::of(slot.content.entries())),
-                None => self.store.append(TAG, block::bytes(&slot.content.changes)),
-            };
-            if record.is_some() {
-                *slot = Slot::new(record, Vec::new());
-            }
-        }
-        slot.content.stored = None;
-    }
-
     /// Shows the next slots from `hand` on that have a record, which `change` may replace by one with a reference. Returns whether
     /// the pass has ended; it then begins again.
     fn pass(&self, hand: &mut usize, mut change: impl FnMut(u32, &mut Slot) -> bool) -> bool {
@@ -401,7 +320,7 @@ impl Parts {
     pub(in crate::keyspace) fn leave_disk(&self, most: usize) -> Vec<(u32, Locator)> {
         let mut missing = Vec::new();
         // The hand stays at the first part that is missing, so it comes by again when that has been read.
-        let mut hand = self.lock().hand;
+        let mut hand = self.lock().hand.at;
         self.pass(&mut hand, |index, slot| {
             match slot.missing() {
                 Some(record) => missing.push((index, record)),
@@ -409,7 +328,7 @@ impl Parts {
             }
             missing.len() < most
         });
-        self.lock().hand = missing.first().map_or(hand, |(index, _)| *index as usize);
+        self.lock().hand.at = missing.first().map_or(hand, |(index, _)| *index as usize);
         missing
     }
 

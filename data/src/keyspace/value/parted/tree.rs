@@ -73,7 +73,7 @@ fn total(children: &[Child]) -> usize {
 /// The way to a part.
 #[derive(Clone, Copy)]
 pub(super) enum To<'a> {
-    /// The one that has this key, or would have it.
+    /// The one that has this key, or would have it. Positions are not counted on this way.
     Key(Key<'a>),
     /// The one with the entry at this position, or the last one.
     Position(usize),
@@ -86,7 +86,7 @@ impl To<'_> {
     fn child(self, children: &[Child], start: &mut usize) -> usize {
         let later = children.get(1..).unwrap_or_default();
         let index = match self {
-            Self::Key(key) => later.partition_point(|child| child.fence.key() <= key),
+            Self::Key(key) => return later.partition_point(|child| child.fence.key() <= key),
             Self::Turn(is_before) => later.partition_point(|child| is_before(child.fence.key())),
             Self::Position(position) => {
                 let ends = children.iter().scan(*start, |end, child| {
