@@ -90,12 +90,15 @@ impl Leaf {
 
     /// Sets or removes the entry with a key, without a read. `old` is the size of the present one.
     pub(super) fn put(&mut self, key: Key<'_>, old: Option<usize>, new: Option<Entry<'_>>) {
-        let slot = self.parts.get(self.slot, false);
-        let changes = block::bytes(&slot.content.changes);
-        let tombstone =
-            slot.record.map(|_| Entry { order: key.0, name: key.1, is_tombstone: true, ..Entry::default() });
-        let changes = block::spliced(changes, block::find(changes, key).1, new.or(tombstone));
-        self.parts.set_changes(self.slot, changes, slot.record.is_none());
+        let tombstone = Entry { order: key.0, name: key.1, is_tombstone: true, ..Entry::default() };
+        self.parts.edit(self.slot, |slot| {
+            let (old, new) = (block::bytes(&slot.content.changes), new.or(slot.record.map(|_| tombstone)));
+            let changes = block::spliced(old, block::find(old, key).1, new);
+            match slot.record {
+                Some(_) => slot.content.changes = Some(Arc::new(changes)),
+                None => *slot = Slot::new(None, changes),
+            }
+        });
         self.count = (self.count + u32::from(new.is_some())).saturating_sub(old.is_some().into());
         self.bytes = (self.bytes + new.map_or(0, |entry| entry.size())).saturating_sub(old.unwrap_or(0));
         new.into_iter().for_each(|entry| self.filter.add(entry.order));
@@ -113,6 +116,6 @@ impl Leaf {
         let block = block::spliced(old, span, new);
         self.count = (self.count + u32::from(new.is_some())).saturating_sub(positions.len() as u32);
         self.bytes = block.len();
-        self.parts.set_changes(self.slot, block, true);
+        self.parts.replace(self.slot, block);
     }
 }

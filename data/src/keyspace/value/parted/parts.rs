@@ -219,15 +219,17 @@ impl Parts {
         found.unwrap_or_default()
     }
 
-    /// Gives a slot other changes. With `is_whole` these are all its entries.
-    pub(super) fn set_changes(&self, index: u32, changes: Vec<u8>, is_whole: bool) {
+    /// Gives a slot all its entries anew.
+    pub(super) fn replace(&self, index: u32, entries: Vec<u8>) {
+        self.edit(index, |slot| *slot = Slot::new(None, entries));
+    }
+
+    /// Changes the content of a slot. Another thread may spill it at any other time.
+    pub(super) fn edit(&self, index: u32, edit: impl FnOnce(&mut Slot)) {
         let change = |slot: &mut Slot| {
-            self.grown
-                .fetch_add(changes.len().saturating_sub(block::bytes(&slot.content.changes).len()), Relaxed);
-            match is_whole {
-                true => *slot = Slot::new(None, changes),
-                false => slot.content.changes = Some(Arc::new(changes)),
-            }
+            let before = slot.totals().changes;
+            edit(slot);
+            self.grown.fetch_add(slot.totals().changes.saturating_sub(before), Relaxed);
         };
         self.with(|slots| slots.change(&self.store, index as usize, change));
     }
@@ -235,14 +237,18 @@ impl Parts {
     /// The content of a slot, for which it may wait for the disk. With `caches` that stays in memory.
     pub(super) fn read(&self, index: u32, caches: bool) -> Result<Content, ReadError> {
         let mut slot = self.get(index, caches);
-        if let Some(record) = slot.missing() {
-            self.reads.fetch_add(1, Relaxed);
-            let stored = slot.content.stored.insert(Arc::new(self.store.read(record)?));
-            if caches {
-                self.cache(index, record, Arc::clone(stored));
-                self.grown.fetch_add(record.size(), Relaxed);
-                self.make_room();
-            }
+        let Some(record) = slot.missing() else { return Ok(slot.content) };
+        self.reads.fetch_add(1, Relaxed);
+        let stored = match self.store.read(record) {
+            Ok(bytes) => slot.content.stored.insert(Arc::new(bytes)),
+            // Another thread has given the slot a new record, and the old one is gone.
+            Err(_) if self.get(index, false).record != Some(record) => return self.read(index, caches),
+            Err(error) => return Err(error),
+        };
+        if caches {
+            self.cache(index, record, Arc::clone(stored));
+            self.grown.fetch_add(record.size(), Relaxed);
+            self.make_room();
         }
         Ok(slot.content)
     }
