@@ -380,11 +380,9 @@ fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {
 
 fn remove(ctx: &mut Ctx<'_>, args: Args<'_>, by: By, event: &'static str) -> CommandResult {
     let bounds = Bounds::parse(by, args, 2, 3)?;
-    let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |set: &mut ZSet| {
-        let range = bounds.positions(set, false);
-        let members: Vec<Box<[u8]>> = set.range(range).map(|(_, member)| member.into()).collect();
-        members.iter().filter(|member| set.remove(member).is_some()).count()
-    })?;
+    let removed = ctx
+        .keyspace
+        .modify(ctx.at(), args.at(1), |set: &mut ZSet| set.remove_range(bounds.positions(set, false)))?;
     let removed = removed.unwrap_or(0);
     ctx.changed(args.at(1), Event::SortedSet(event), removed);
     ctx.reply.count(removed);

@@ -151,11 +151,14 @@ impl Keyspace {
                     self.wanted.extend((self.wanted.len() < WANTED).then_some((db, key)));
                     continue;
                 }
+                self.begin_command();
                 let hash = self.peek_as::<Hash>(at, &key).ok().flatten();
                 let fields = hash.into_iter().flat_map(|hash| hash.expired(now));
                 let fields: Vec<_> = fields.take(budget - removed).map(Box::from).collect();
-                removed += fields.len().max(1);
+                let count = fields.len();
                 self.lapse(at, &key, fields);
+                // A hash with a damaged part keeps its fields, and must not use up the turn of the others.
+                removed += self.end_command(db, std::iter::once(&*key)).map_or(1, |()| count.max(1));
                 if removed >= budget {
                     return ExpirySearch { looked_at: removed, expired: removed, round: false };
                 }

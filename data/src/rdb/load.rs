@@ -62,6 +62,7 @@ pub fn load_after(
     let parts = loader.keyspace.tier().map(|tier| Arc::clone(&tier.parts));
     let failures = parts.as_ref().map(|parts| (parts, parts.failures()));
     let aux = read_all(input, parts.as_ref(), |found| match found {
+        Found::Begin(aux) => prepare.take().map_or(Ok(()), |prepare| prepare(aux)).map_err(RdbErrorKind::Io),
         Found::Growing(value) => {
             if let Some((error, _)) = failures.and_then(|(parts, before)| parts.failure_since(before)) {
                 return Err(RdbErrorKind::Io(io::Error::other(error)));

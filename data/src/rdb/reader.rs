@@ -78,6 +78,8 @@ pub(super) enum Found<'a> {
         number: u64,
         id: u64,
     },
+    /// A collection is about to be read. These are the auxiliary fields so far.
+    Begin(&'a Aux),
     /// A collection that is being read has grown. Its elements so far may be put into parts.
     Growing(Option<&'a mut Value>),
     Cold {
@@ -164,7 +166,7 @@ pub(super) fn read_all(
                     source.string(&mut text)?;
                     Content::Text(&text)
                 } else {
-                    let mut outcome = Ok(());
+                    let mut outcome = parts.map_or(Ok(()), |_| show(Found::Begin(&aux)));
                     let mut tell = |value: &mut Value| {
                         if outcome.is_ok() {
                             outcome = show(Found::Growing(Some(value)));

@@ -360,7 +360,7 @@ fn replies_are_those_of_redis_with_all_collections_in_parts() {
     let start = |protocol, _| {
         Subject::start(env!("CARGO_BIN_EXE_kv-node"), &[&ALL_COLD[..], &IN_PARTS].concat(), protocol)
     };
-    let Subject::Program(mut node) = compare_but("OBJECT", Protocol::Resp3, 12_000, start) else {
+    let Subject::Program(mut node) = compare_but("OBJECT", Protocol::Resp2, 12_000, start) else {
         panic!("no program")
     };
     assert!(node.number("tiering_keys_in_parts") > 0);

@@ -27,7 +27,7 @@ pub(super) const IDLE: usize = 256 * 1024;
 pub(in crate::keyspace) struct Running {
     /// [`Parts::failures`] at its beginning.
     failures: u64,
-    error: Option<Unreadable>,
+    error: Option<Box<Unreadable>>,
 }
 
 /// Runs `read`, which may read parts of the collection of a key.
@@ -116,7 +116,7 @@ impl Keyspace {
             self.running.as_ref().and_then(|running| parted.parts().failure_since(running.failures));
         let (own, holds) = (failure.filter(|(_, id)| *id == parted.id()), parted.holds_parts());
         if let Some(((cause, _), running)) = own.zip(self.running.as_mut()) {
-            running.error = Some(Unreadable::new(key, cause));
+            running.error = Some(Box::new(Unreadable::new(key, cause)));
         }
         if holds {
             self.change_unseen(db, key, |value| value.parted_mut().map(Parted::release));
@@ -144,7 +144,7 @@ impl Keyspace {
         };
         match parts.failure_since(failures) {
             Some((cause, _)) => {
-                Err(error.unwrap_or_else(|| Unreadable::new(first.unwrap_or_default(), cause)))
+                Err(error.map_or_else(|| Unreadable::new(first.unwrap_or_default(), cause), |error| *error))
             }
             None => Ok(()),
         }

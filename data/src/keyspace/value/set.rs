@@ -204,7 +204,7 @@ impl Set {
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<Text<'_>> {
         let is_small = matches!(self.0, Form::Integers(_) | Form::Packed(_));
-        if is_small || positions.len() > self.len() / WALK_FROM {
+        if is_small || (positions.len() > self.len() / WALK_FROM && self.parted().is_none()) {
             let all: Vec<_> = self.iter().collect();
             return positions.iter().filter_map(|index| all.get(*index).copied()).collect();
         }

@@ -75,6 +75,18 @@ impl<'a> Unexpired<'a> {
         if !self.hides_any() {
             return self.hash.pick(positions);
         }
+        if let Some(parted) = self.hash.parted() {
+            let mut hidden: Vec<_> =
+                self.hash.expired(self.now).map(|field| parted.position(field)).collect();
+            hidden.sort_unstable();
+            // For each hidden field, how many others come before it.
+            hidden
+                .iter_mut()
+                .enumerate()
+                .for_each(|(index, position)| *position = position.saturating_sub(index));
+            let among_all = |index: &usize| index + hidden.partition_point(|before| before <= index);
+            return self.hash.pick(&positions.iter().map(among_all).collect::<Vec<_>>());
+        }
         let all: Vec<_> = self.iter().collect();
         positions.iter().filter_map(|index| all.get(*index).copied()).collect()
     }
@@ -84,7 +96,7 @@ impl<'a> Unexpired<'a> {
         const ATTEMPTS: usize = 16;
         let mut drawn = (0..ATTEMPTS).filter_map(|_| self.hash.nth(random.usize(..self.hash.len().max(1))));
         let found = drawn.find(|(field, _)| !self.hides_any() || self.get(field).is_some());
-        found.or_else(|| self.iter().nth(random.usize(..self.count().max(1)))).map(|(field, _)| field)
+        found.or_else(|| self.pick(&[random.usize(..self.count().max(1))]).pop()).map(|(field, _)| field)
     }
 
     /// Checks about `count` fields, and shows those that are not hidden. Returns the next cursor, or 0 at the end.

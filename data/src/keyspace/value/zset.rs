@@ -152,6 +152,18 @@ impl ZSet {
         }
     }
 
+    /// Removes the members of a range of positions. Returns how many.
+    pub(crate) fn remove_range(&mut self, range: Range<usize>) -> usize {
+        let before = self.len();
+        if let Some(parted) = self.parted_mut() {
+            parted.remove_scored(range);
+        } else {
+            let members: Vec<Box<[u8]>> = self.range(range).map(|(_, member)| member.into()).collect();
+            members.iter().for_each(|member| _ = self.remove(member));
+        }
+        before - self.len()
+    }
+
     /// How many members come before `member`, lowest score first.
     #[must_use]
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
@@ -244,7 +256,7 @@ impl ZSet {
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<(f64, Text<'_>)> {
         let is_small = matches!(self.0, Form::Packed(_));
-        if is_small || positions.len() > self.len() / WALK_FROM {
+        if is_small || (positions.len() > self.len() / WALK_FROM && self.parted().is_none()) {
             let all: Vec<_> = self.iter().collect();
             return positions.iter().filter_map(|index| all.get(*index).copied()).collect();
         }

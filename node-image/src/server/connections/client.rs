@@ -491,6 +491,6 @@ impl Client {
     /// Whether all output has left this process.
     #[must_use]
     pub fn is_written(&self) -> bool {
-        self.pending() == 0 && self.stream.lent().is_none_or(Lent::is_written)
+        self.pending() == 0 && self.rest.is_none() && self.stream.lent().is_none_or(Lent::is_written)
     }
 }

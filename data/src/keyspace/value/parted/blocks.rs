@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::Parted;
 use super::block::Entry;
+use super::tree::To;
 use crate::keyspace::value::stream::{Node, StreamId};
 
 fn id_of(entry: &Entry<'_>) -> StreamId {
@@ -30,26 +31,57 @@ impl Parted {
         self.main.rank(&self.reads, &|key| key <= (id.ms, &name[..]))
     }
 
-    /// A copy of the block at a position.
-    pub(in crate::keyspace::value) fn node(&self, index: usize) -> Option<(StreamId, Node)> {
-        let mut found = None;
-        self.main.each(&self.reads, index..index + 1, false, |entry| {
-            found.replace((id_of(&entry), Node::stored(entry.value))).is_none()
-        });
-        found
+    /// A copy of the block at a position. With `caches` its part stays in memory.
+    pub(in crate::keyspace::value) fn node(&self, index: usize, caches: bool) -> Option<(StreamId, Node)> {
+        let spot = self.main.spot(To::Position(index))?;
+        let content = self.reads.content(spot.leaf, caches)?;
+        content.entries().nth(index - spot.start).map(|entry| (id_of(&entry), Node::stored(entry.value)))
     }
 
-    /// The blocks at some positions. They are held in memory.
-    pub(in crate::keyspace::value) fn nodes(
-        &self,
-        range: Range<usize>,
-    ) -> impl DoubleEndedIterator<Item = (StreamId, &Node)> + Clone {
-        // Nothing is read behind a part that is not to be had.
-        let failures = self.parts().failures();
-        let goes_on = move |_: &usize| self.parts().failures() == failures && !self.reads.has_lacked();
-        range
-            .filter(goes_on)
-            .filter_map(|index| self.node(index))
-            .map(|(id, node)| (id, self.nodes.add(node)))
+    /// The blocks at some positions. They are held in memory, but their parts are not.
+    pub(in crate::keyspace::value) fn nodes(&self, range: Range<usize>) -> Nodes<'_> {
+        Nodes { parted: self, range }
+    }
+}
+
+/// See [`Parted::nodes`].
+#[derive(Clone, Debug)]
+pub(in crate::keyspace::value) struct Nodes<'a> {
+    parted: &'a Parted,
+    range: Range<usize>,
+}
+
+impl<'a> Nodes<'a> {
+    fn take_next(&mut self, from_end: bool) -> Option<(StreamId, &'a Node)> {
+        /// The disk is asked for the block that comes so much later.
+        const AHEAD: usize = 16;
+        let Self { parted, range } = self;
+        let index = if from_end { range.next_back() } else { range.next() }?;
+        let reads = parted.parts().blocking_reads();
+        // A probe ends at the first block, and holds nothing: no command may follow that would release it.
+        let Some((id, node)) = parted.node(index, false).filter(|_| !parted.reads.is_probing()) else {
+            *range = 0..0;
+            return None;
+        };
+        let later = if from_end { range.clone().nth_back(AHEAD) } else { range.clone().nth(AHEAD) };
+        let later = later.filter(|_| parted.parts().blocking_reads() > reads);
+        if let Some(spot) = later.and_then(|later| parted.main.spot(To::Position(later))) {
+            parted.parts().will_read(spot.leaf.slot);
+        }
+        Some((id, parted.nodes.add(node)))
+    }
+}
+
+impl<'a> Iterator for Nodes<'a> {
+    type Item = (StreamId, &'a Node);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.take_next(false)
+    }
+}
+
+impl DoubleEndedIterator for Nodes<'_> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.take_next(true)
     }
 }

@@ -75,8 +75,8 @@ struct Undo {
     /// [`Parts::failures`] at the beginning.
     failures: u64,
     first_expiry: u64,
-    /// For lists and streams, the tree as it was. To copy the ways to the names of the other types would take longer than their change.
-    main: Option<Tree>,
+    /// The trees as they were, or else the steps since. To copy the way to a name would take longer than its change.
+    trees: Option<(Tree, Tree)>,
     steps: Vec<named::Step>,
 }
 
@@ -126,6 +126,18 @@ impl Excerpt {
             show(element(self.of, self.is_marked, entry));
             true
         }))
+    }
+}
+
+impl Drop for Excerpt {
+    /// It may be all that is left of a large collection, which takes long to free.
+    fn drop(&mut self) {
+        const LARGE: usize = 16 << 20;
+        if self.tree.bytes() > LARGE && !self.tree.is_shared() {
+            let tree = std::mem::take(&mut self.tree);
+            // If the thread cannot be started, it is freed here.
+            let _ = std::thread::Builder::new().name("kv-lazy-free".into()).spawn(move || drop(tree));
+        }
     }
 }
 
@@ -189,9 +201,10 @@ impl Parted {
 
     pub(super) fn begin_change(&mut self) {
         self.release();
-        let main = matches!(self.of, Type::List | Type::Stream).then(|| self.main.clone());
+        let trees =
+            matches!(self.of, Type::List | Type::Stream).then(|| (self.main.clone(), self.marked.clone()));
         let (failures, first_expiry) = (self.parts().failures(), self.first_expiry);
-        self.undo = Some(Box::new(Undo { failures, first_expiry, main, steps: Vec::new() }));
+        self.undo = Some(Box::new(Undo { failures, first_expiry, trees, steps: Vec::new() }));
     }
 
     /// Takes the change back if a read has failed. Returns whether it stands.
@@ -200,7 +213,9 @@ impl Parted {
         let has_failed = self.has_failed();
         if let Some(undo) = self.undo.take().filter(|_| has_failed) {
             undo.steps.into_iter().rev().for_each(|step| self.take_back(&step));
-            self.main = undo.main.unwrap_or_else(|| std::mem::take(&mut self.main));
+            if let Some(trees) = undo.trees {
+                (self.main, self.marked) = trees;
+            }
             self.first_expiry = undo.first_expiry;
         }
         !has_failed

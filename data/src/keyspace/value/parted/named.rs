@@ -81,6 +81,12 @@ impl Parted {
         held.map(|entry| (entry.value, entry.mark))
     }
 
+    /// How many names come before this one in [`Parted::names`].
+    pub(in crate::keyspace::value) fn position(&self, name: &[u8]) -> usize {
+        let own = (order_of(name), name);
+        self.main.rank(&self.reads, &|key| key <= own).saturating_sub(1)
+    }
+
     /// Reads the part that tells whether a name exists.
     pub(crate) fn touch(&self, name: &[u8]) {
         self.content_for((order_of(name), name));
@@ -117,7 +123,7 @@ impl Parted {
         }
         let new = new.map(|(mark, value)| Entry { order: key.0, name, mark, value, is_tombstone: false });
         let measure = |entry: Entry<'_>| (entry.mark, entry.size());
-        if let Some(undo) = &mut self.undo {
+        if let Some(undo) = self.undo.as_mut().filter(|undo| undo.trees.is_none()) {
             let old = old.map(|old| (old.mark, old.value.into()));
             undo.steps.push(Step { name: name.into(), old, new: new.map(measure) });
         }
@@ -207,6 +213,22 @@ impl Parted {
     /// Sets the score of a member, or removes it. Returns the score that it had.
     pub(in crate::keyspace::value) fn set_score(&mut self, name: &[u8], score: Option<f64>) -> Option<f64> {
         self.set(name, score.map(|score| (mark_of(score), &[][..]))).map(score_of)
+    }
+
+    /// Removes the members of a range of positions, with memory for a few of them only.
+    pub(in crate::keyspace::value) fn remove_scored(&mut self, mut range: Range<usize>) {
+        const FEW: usize = 64;
+        if let Some(undo) = self.undo.as_mut().filter(|undo| range.len() > FEW && undo.steps.is_empty()) {
+            undo.trees.get_or_insert_with(|| (self.main.clone(), self.marked.clone()));
+        }
+        while !range.is_empty() {
+            let (mut some, len) = (Vec::<Box<[u8]>>::new(), range.len().min(FEW));
+            self.each_scored(range.start..range.start + len, false, |_, name| some.push(name.into()));
+            if some.iter().filter(|name| self.set(name, None).is_some()).count() < len {
+                return; // a part cannot be read
+            }
+            range.end -= len;
+        }
     }
 
     /// Like [`Parted::scan`], with scores.

@@ -5,6 +5,7 @@
 
 mod spilling;
 
+use std::cell::{Cell, RefCell};
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -111,9 +112,13 @@ pub struct Parts {
     /// The bytes that were read or changed since the owner could last make room.
     grown: AtomicUsize,
     reads: AtomicU64,
-    failures: AtomicU64,
-    /// The last one, and a number for its collection.
-    failure: Mutex<Option<(ReadError, usize)>>,
+}
+
+thread_local! {
+    /// How many reads have failed, and the last one with a number for its collection. A thread that loads a snapshot must not hear
+    /// of those of clients, nor they of its.
+    static FAILURES: Cell<u64> = const { Cell::new(0) };
+    static FAILURE: RefCell<Option<(ReadError, usize)>> = const { RefCell::new(None) };
 }
 
 // Values are unwind safe. Only the function by which the store notifies its owner is not known to be.
@@ -132,8 +137,6 @@ impl Parts {
             is_all_cold: AtomicBool::new(false),
             grown: AtomicUsize::new(0),
             reads: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
-            failure: Mutex::default(),
         })
     }
 
@@ -253,6 +256,11 @@ impl Parts {
         Ok(slot.content)
     }
 
+    /// Tells the disk that a slot will be read soon.
+    pub(super) fn will_read(&self, index: u32) {
+        self.get(index, false).missing().into_iter().for_each(|record| self.store.will_read(record));
+    }
+
     /// Keeps a record that was read, unless its slot has another one by now.
     pub(in crate::keyspace) fn cache(&self, index: u32, record: Locator, stored: Block) {
         let change = |slot: &mut Slot| {
@@ -268,20 +276,19 @@ impl Parts {
         self.reads.load(Relaxed)
     }
 
-    /// A count of the reads for which a collection has lacked elements.
+    /// A count of this thread's reads for which a collection has lacked elements.
     pub(crate) fn failures(&self) -> u64 {
-        self.failures.load(Relaxed)
+        FAILURES.get()
     }
 
     pub(super) fn note_failure(&self, error: ReadError, collection: usize) {
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some((error, collection));
-        self.failures.fetch_add(1, Relaxed);
+        FAILURE.set(Some((error, collection)));
+        FAILURES.set(self.failures() + 1);
     }
 
     /// The last failure and its collection, if there was one since [`Parts::failures`] returned `before`.
     pub(crate) fn failure_since(&self, before: u64) -> Option<(ReadError, usize)> {
-        (self.failures() != before)
-            .then(|| self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone())?
+        (self.failures() != before).then(|| FAILURE.with_borrow(Clone::clone))?
     }
 
     /// Says that the owner has had the chance to make room for all that came into memory so far.
@@ -324,7 +331,7 @@ impl Parts {
 
     /// Works towards parts without records: those in memory give theirs up. Returns up to `most` others, which should be read.
     pub(in crate::keyspace) fn leave_disk(&self, most: usize) -> Vec<(u32, Locator)> {
-        let mut missing = Vec::new();
+        let (mut missing, mut seen) = (Vec::new(), 0);
         // The hand stays at the first part that is missing, so it comes by again when that has been read.
         let mut hand = self.lock().hand.at;
         self.pass(&mut hand, |index, slot| {
@@ -332,7 +339,8 @@ impl Parts {
                 Some(record) => missing.push((index, record)),
                 None => *slot = Slot::new(None, block::of(slot.content.entries())),
             }
-            missing.len() < most
+            seen += 1;
+            seen < 2 * most && missing.len() < most
         });
         self.lock().hand.at = missing.first().map_or(hand, |(index, _)| *index as usize);
         missing

@@ -78,11 +78,6 @@ impl Reads {
         self.is_probing.load(Ordering::Relaxed)
     }
 
-    /// Whether the present probe has lacked a part.
-    pub(super) fn has_lacked(&self) -> bool {
-        self.is_probing() && !self.missing().is_empty()
-    }
-
     /// The content of a part; `None` if it cannot be read. With `caches` it stays in memory.
     pub(super) fn content(&self, leaf: &Leaf, caches: bool) -> Option<Content> {
         if self.is_probing() {

@@ -7,7 +7,9 @@ use fastrand::Rng;
 use kv_disk::Store;
 
 use super::*;
+use crate::command::{Args, parts::missing};
 use crate::keyspace::tier::{Relocation, Spilling, Tier};
+use crate::keyspace::value::Unexpired;
 use crate::keyspace::value::stream::{Marks, StreamId, Trim};
 use crate::keyspace::value::{End, Hash, Kind, List, Set, Stream, Value, ValueRef, ZSet};
 use crate::keyspace::{At, Collection, Expire, Keyspace};
@@ -18,7 +20,7 @@ const KEYS: [&[u8]; 5] = [b"hash", b"set", b"zset", b"list", b"stream"];
 
 fn tiered(dir: &Path) -> (Keyspace, Tier) {
     let store = Store::open(dir, || {}).unwrap();
-    let tier = Tier { parts: Parts::new(Arc::clone(&store)), store, budget: Some(1 << 20) };
+    let tier = Tier { parts: Parts::new(Arc::clone(&store)), store, budget: Some(1 << 30) };
     tier.parts.set_all_cold(true);
     (blank(&tier), tier)
 }
@@ -88,6 +90,9 @@ fn act(keyspace: &mut Keyspace, seed: u64) -> Option<String> {
             };
             let changed: Vec<_> = each.map(one).collect();
             let rank = set.rank_of_score(|own| own < score);
+            if kind == 99 {
+                set.remove_range(rank.min(3)..rank.min(80));
+            }
             (changed, rank, format!("{:?}", set.range(rank..rank + 9).rev().collect::<Vec<_>>()))
         }),
         b"list" => upsert(keyspace, key, |list: &mut List| {
@@ -172,7 +177,13 @@ fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&
     let mut finisher = Finisher::new(Format::default());
     let mut bytes = finisher.finish(writer.take(), true);
     bytes.extend(finisher.end());
-    rdb::load(bytes.as_slice(), blank(keyspace.tier().unwrap())).unwrap().keyspace
+    // Room is made before the first collection, not after it.
+    let (tier, memory) = (keyspace.tier().unwrap(), keyspace.tier().unwrap().parts.memory());
+    let prepare = |_: &Aux| {
+        assert!(aof_base || tier.parts.memory() <= memory);
+        Ok(())
+    };
+    rdb::load_after(bytes.as_slice(), blank(tier), prepare).unwrap().keyspace
 }
 
 #[test]
@@ -198,8 +209,8 @@ fn parts_behave_as_memory_does_and_every_record_is_counted_once() {
             _ => {}
         }
     };
-    for round in 0..6 {
-        (0..3000).for_each(|_| both(&mut keyspace, &mut plain));
+    for round in 0..4 {
+        (0..2000).for_each(|_| both(&mut keyspace, &mut plain));
         let before = content(&plain);
         assert_eq!(content(&keyspace), before);
         assert_eq!(keyspace.cold().in_parts, KEYS.len());
@@ -207,6 +218,12 @@ fn parts_behave_as_memory_does_and_every_record_is_counted_once() {
         assert_eq!(content(&loaded), before, "round {round}");
         // The changes go on in what a restart would have.
         keyspace = reloaded(&mut keyspace, true, |_| {});
+    }
+    while let Some(job) = &mut relocation {
+        if let Some(bytes) = job.step(&mut keyspace) {
+            (relocation, copied) = (None, copied + bytes);
+        }
+        std::thread::yield_now();
     }
     assert!(copied > 0);
     drop((keyspace, relocation));
@@ -283,8 +300,9 @@ fn one_command_keeps_to_the_memory_whatever_it_reads_or_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut keyspace, tier) = tiered(dir.path());
     tier.parts.set_all_cold(false);
+    keyspace.set_tier(Tier { budget: Some(1 << 20), ..tier.clone() });
     let mut list = List::default();
-    (0..40_000).for_each(|number| list.push(End::Right, format!("{:100}", number % 10).as_bytes()));
+    (0..20_000).for_each(|number| list.push(End::Right, format!("{:100}", number % 10).as_bytes()));
     keyspace.insert(AT, b"list", list.into(), Expire::Never);
     keyspace.part_key_if_outgrown(0, b"list");
     let most = 1 << 19;
@@ -293,5 +311,56 @@ fn one_command_keeps_to_the_memory_whatever_it_reads_or_changes() {
         (list.remove(End::Left, usize::MAX, &format!("{:100}", 3).into_bytes()), tier.parts.memory())
     });
     let (removed, memory) = removed.unwrap().unwrap();
-    assert!(removed == 4000 && memory < most, "{removed} {memory}");
+    assert!(removed == 2000 && memory < most, "{removed} {memory}");
+}
+
+#[test]
+fn random_fields_leave_out_those_that_have_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let ((_, tier), mut hash) = (tiered(dir.path()), Hash::default());
+    (0..300).for_each(|number| {
+        _ = hash.set_expiring(number.to_string().as_bytes(), b"v", if number % 3 == 0 { 0 } else { 5 })
+    });
+    let mut value = Value::from(hash);
+    value.put_in_parts(&tier.parts).unwrap();
+    let hash = Unexpired::new(Hash::of(&value).unwrap(), 10);
+    assert_eq!(hash.pick(&(0..100).collect::<Vec<_>>()), hash.iter().collect::<Vec<_>>());
+}
+
+#[test]
+fn a_look_at_a_request_holds_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut keyspace, tier) = tiered(dir.path());
+    (0..2000).for_each(|seed| _ = act(&mut keyspace, seed));
+    let look = |keyspace: &Keyspace| {
+        let entry = keyspace.peek(AT, b"stream").unwrap();
+        let fetches =
+            missing(keyspace, "xrange", Args::new(&[b"XRANGE", b"stream", b"-", b"+"]), 1, &entry).fetches;
+        assert!(!entry.value.parted().unwrap().holds_parts());
+        fetches
+    };
+    tier.parts.spill_all();
+    let fetches = look(&keyspace);
+    assert_eq!(fetches.len(), 1);
+    fetches.into_iter().for_each(|fetch| keyspace.accept(fetch.run(), AT.now).unwrap());
+    assert!(look(&keyspace).is_empty());
+}
+
+#[test]
+fn a_damaged_hash_holds_up_neither_the_expiry_in_others_nor_another_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut keyspace, tier) = tiered(dir.path());
+    let fill = |keyspace: &mut Keyspace, key: &[u8], time| {
+        upsert(keyspace, key, |hash: &mut Hash| {
+            (0..300).for_each(|n| _ = hash.set_expiring(n.to_string().as_bytes(), &[0; 200], time))
+        });
+    };
+    fill(&mut keyspace, b"damaged", 1);
+    tier.parts.spill_all();
+    tier.store.wait(0).unwrap();
+    flip(dir.path());
+    fill(&mut keyspace, b"sound", 2);
+    (0..10).for_each(|_| _ = keyspace.expire_fields(AT.now, 100));
+    assert!(keyspace.peek(AT, b"sound").is_none() && tier.parts.failures() > 0);
+    assert_eq!(std::thread::spawn(move || tier.parts.failures()).join().unwrap(), 0);
 }

@@ -134,6 +134,11 @@ impl Tree {
         self.bytes
     }
 
+    /// Whether it has a copy that has not changed.
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.root) > 1
+    }
+
     /// `None` if there are no entries.
     pub(super) fn spot(&self, to: To<'_>) -> Option<Spot<'_>> {
         let (mut children, mut start, mut fence) = (&self.root, 0, Key::default());

@@ -109,11 +109,7 @@ impl Walk {
             && let Some((later, _)) = take(tree, &mut self.unasked, self.reverse)
         {
             self.asked += 1;
-            parts
-                .get(later.slot, false)
-                .missing()
-                .into_iter()
-                .for_each(|record| parts.store().will_read(record));
+            parts.will_read(later.slot);
         }
         Some((leaf, within, self.steps <= CACHED))
     }

@@ -76,7 +76,7 @@ impl Body {
     /// The oldest block.
     pub(super) fn first_node(&self) -> Option<(StreamId, Arc<Node>)> {
         match self.older.as_deref().filter(|older| older.len() > 0) {
-            Some(older) => older.node(0).map(|(id, node)| (id, Arc::new(node))),
+            Some(older) => older.node(0, true).map(|(id, node)| (id, Arc::new(node))),
             None => self.nodes.first_key_value().map(|(id, node)| (*id, Arc::clone(node))),
         }
     }
@@ -86,7 +86,7 @@ impl Body {
         let newest = self.nodes.range(..=id).next_back().map(|(id, node)| (*id, Arc::clone(node)));
         newest.or_else(|| {
             let older = self.older.as_deref()?;
-            older.node(older.nodes_until(id).checked_sub(1)?).map(|(id, node)| (id, Arc::new(node)))
+            older.node(older.nodes_until(id).checked_sub(1)?, true).map(|(id, node)| (id, Arc::new(node)))
         })
     }
 }

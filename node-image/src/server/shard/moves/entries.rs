@@ -145,10 +145,11 @@ pub(super) fn push_entry(out: &mut Vec<u8>, entry: &EntryRef<'_>) {
 }
 
 /// Whether a value is sent as one payload whatever its size, because its key is too long to be repeated for each field
-/// that expires.
+/// that expires. One in parts may not fit a payload.
 pub(super) fn is_indivisible(entry: &EntryRef<'_>) -> bool {
     entry.key.len() > LONGEST_REPEATED_KEY
         && matches!(entry.value, ValueRef::Hash(hash) if hash.first_expiry() != 0)
+        && !entry.value.is_in_parts()
 }
 
 /// Appends the command that lets a key expire, unless the time is 0.

@@ -140,16 +140,15 @@ impl SlotCopy {
         } else {
             let later = self.unsent.range((Bound::Excluded(&self.last), Bound::Unbounded));
             self.last = later.chain(self.unsent.first()).next()?.clone();
-            let blamed = self.count_turn();
+            let blamed = self.count_turn().filter(|_| !needs_steps(keyspace, &self.last));
             let (db, key) = &self.last;
             if let Some(command) = blamed {
                 let key = key.get(..LOGGED_KEY).unwrap_or(key).escape_ascii();
                 warning!(
                     "The key \"{key}\" keeps starting again because of {command}: the rest of slot {slot} is sent in one step"
                 );
-                std::mem::take(&mut self.unsent)
-                    .iter()
-                    .for_each(|name| send_whole(keyspace, name, batch, out));
+                let rest = self.unsent.extract_if(.., |name| !needs_steps(keyspace, name));
+                rest.for_each(|name| send_whole(keyspace, &name, batch, out));
             } else {
                 self.unsent.remove(&self.last);
                 match keyspace.load_value(any_time(*db), key) {
@@ -394,6 +393,14 @@ impl SlotCopy {
             self.restarts.entry((db, key.into())).or_default().command = command;
         }
     }
+}
+
+/// Whether a value may not fit into memory, so that it is never sent in one step.
+fn needs_steps(keyspace: &Keyspace, (db, key): &Name) -> bool {
+    const MOST_AT_ONCE: usize = 8 << 20;
+    keyspace
+        .peek(any_time(*db), key)
+        .is_some_and(|entry| entry.value.is_in_parts() && entry.value.memory() > MOST_AT_ONCE)
 }
 
 /// Sends the present value of a key in one step, or its removal.

@@ -13,6 +13,9 @@ const AHEAD: usize = 128 * 1024;
 /// For how long one reply is continued in a tick.
 const SLICE: Duration = Duration::from_micros(300);
 
+/// A client that takes nothing for so long is closed. Its copy of the collection keeps old parts alive.
+const STALLED: Duration = Duration::from_secs(300);
+
 impl Client {
     /// Whether it lacks a part of a reply, and has room for that.
     fn takes_more(&self) -> bool {
@@ -52,6 +55,13 @@ impl Server {
         tiering.long_replies.retain(|key| self.clients.get(*key).is_some_and(|client| client.rest.is_some()));
         for key in tiering.long_replies.clone() {
             let began = Instant::now();
+            if self
+                .clients
+                .get(key)
+                .is_some_and(|client| began.saturating_duration_since(client.active) > STALLED)
+            {
+                self.close_unread(key);
+            }
             self.add_to_reply(key, |client| client.takes_more() && began.elapsed() < SLICE);
         }
     }
@@ -80,6 +90,7 @@ impl Server {
         }
         // The head of the reply waits for other nodes, if anything must.
         client.note_plain(start);
+        client.active = self.clock.instant;
         self.clients.queue_write(key);
         if outcome == Ok(false) {
             self.clients.wake(key);
