@@ -51,8 +51,16 @@ pub(crate) enum Error {
     File { path: PathBuf, source: io::Error },
     #[error("{0}")]
     Differs(String),
+    #[error("{}", .0.message)]
+    Sites(Problem),
     #[error("a task has ended unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
+}
+
+impl From<kv_core::sites::Hindrance> for Error {
+    fn from(hindrance: kv_core::sites::Hindrance) -> Self {
+        Self::Sites(hindrance.problem())
+    }
 }
 
 impl Error {
@@ -105,6 +113,7 @@ impl Error {
             Self::Node { .. } => "NodeFails",
             Self::File { .. } => "FileFails",
             Self::Differs(_) => "DataDiffers",
+            Self::Sites(problem) => &problem.reason,
             Self::Task(_) => "InternalError",
         };
         Problem { reason: reason.to_owned(), message: self.to_string() }

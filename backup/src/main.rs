@@ -7,6 +7,7 @@
 //! | `store`, `envelope`, `archive` | the object store; compression, checksum and encryption of an object; the objects of a cluster |
 //! | `nodes`, `record` | connections to the cluster; streams, marks and snapshots become segments and backups |
 //! | `restore`, `drill` | a moment becomes RDB files, which nodes load |
+//! | `sites` | the link to another site, which reads the same streams |
 //! | `service`, `port`, `state` | `kv-backup run`; its port; what its parts share |
 
 mod archive;
@@ -19,6 +20,7 @@ mod port;
 mod record;
 mod restore;
 mod service;
+mod sites;
 mod state;
 mod store;
 mod time;

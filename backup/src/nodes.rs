@@ -74,7 +74,7 @@ impl Link {
     pub(crate) async fn call(&self, command: &Command, limit: Duration) -> Result<Reply> {
         self.client.call(&command.finish(), limit).await.map_err(|error| match error {
             client::Error::Refused(why) if why.starts_with("ERR unknown subcommand") => {
-                self.failed("its release makes no backups; update spec.image")
+                self.failed("its release is too old for this; update spec.image")
             }
             error => self.failed(error),
         })
@@ -123,7 +123,12 @@ impl Nodes {
 
     /// `KV STREAM` with this word, for a shard.
     pub(crate) fn command(&self, word: &str, shard: u16) -> Command {
-        let mut command = Command::new("KV STREAM");
+        self.command_of("KV STREAM", word, shard)
+    }
+
+    /// The same for another command.
+    pub(crate) fn command_of(&self, name: &str, word: &str, shard: u16) -> Command {
+        let mut command = Command::new(name);
         command.arg(word).arg(&self.state.settings.uid.0).arg(shard);
         command
     }
@@ -237,8 +242,19 @@ impl Master {
         command: &Command,
         read: impl FnOnce(&Link, Reply) -> Result<T>,
     ) -> Result<T> {
+        self.call_within(nodes, command, TIMEOUT, read).await
+    }
+
+    /// The same with another time limit.
+    pub(crate) async fn call_within<T>(
+        &mut self,
+        nodes: &Nodes,
+        command: &Command,
+        limit: Duration,
+        read: impl FnOnce(&Link, Reply) -> Result<T>,
+    ) -> Result<T> {
         let outcome = match self.link(nodes).await {
-            Ok(link) => link.call(command, TIMEOUT).await.and_then(|reply| read(link, reply)),
+            Ok(link) => link.call(command, limit).await.and_then(|reply| read(link, reply)),
             Err(error) => Err(error),
         };
         if outcome.is_err() {

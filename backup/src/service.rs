@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::state::State;
-use crate::{drill, port, record, restore};
+use crate::{drill, port, record, restore, sites};
 
 /// Works until it is told to end. Nothing needs to be finished first: the next process goes on from what the store has.
 pub(crate) async fn run(config: &Path) -> Result<()> {
@@ -40,6 +40,9 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     if let Some(backup) = settings.backup {
         tasks.spawn(record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
         tasks.spawn(drill::keep(Arc::clone(&state), backup));
+    }
+    if let Some(peer) = settings.peer {
+        tasks.spawn(sites::keep(Arc::clone(&state), Arc::clone(&nodes), peer));
     }
     if let Some(restore) = settings.restore {
         tasks.spawn(restore::cluster::keep(state, Arc::clone(&nodes), restore));

@@ -141,3 +141,9 @@ KvDrillFailing:
     max by (namespace, kvcluster) (kv_backup_drill_failed{SCOPE} == 1 or time() - kv_backup_drill_due_timestamp_seconds{SCOPE} > THRESHOLD)
   summary: It is not known that a cluster can be restored.
   description: "The last drill of {{ $labels.namespace }}/{{ $labels.kvcluster }} has failed, or the next one is overdue. See the condition Restorable."
+KvSitesNotInSync:
+  severity: warning
+  for: 5m
+  expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="SitesInSync"}) == 0
+  summary: The standby site lacks the latest writes.
+  description: "The sites of {{ $labels.namespace }}/{{ $labels.kvcluster }} are not in sync. The condition SitesInSync has the cause and the lag."

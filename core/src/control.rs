@@ -24,6 +24,7 @@
 //! | `KV PERSIST uid` | The node puts all its data on its disk, and does so again when it ends; the answer is the offset that is there, or `null` until it is |
 //! | `KV PERSIST uid CANCEL` | The node takes that back, and removes a snapshot that nothing would renew |
 //! | `KV STREAM ...` | A program reads stream and snapshots without being a replica, see [`stream`](crate::backup::stream) |
+//! | `KV SITE ...` | The link to another site reads and changes the shard's record, see [`sites`](crate::sites) |
 //! | `KV DAMAGE` | none; the answer is a sentence on the files that the node has set aside at its start, or empty |
 //! | `KV PUBLISH channel message [LAST]` | The node delivers a message that was published at another one; there is no answer |
 //! | `KV COMBINED` | none; the answer lists the prefixes that clients have combined ([`Combination`](crate::key_groups::advice::Combination)) |

@@ -25,6 +25,7 @@ pub mod pulse;
 pub mod quorum;
 pub mod rebalance;
 pub mod shard;
+pub mod sites;
 pub mod slot;
 pub mod source;
 pub mod spec;

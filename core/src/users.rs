@@ -260,6 +260,21 @@ impl Table {
         Self { users: users.collect(), ..Self::default() }
     }
 
+    /// The users that clients have made or deleted. Another site takes these over; its own spec gives it the others.
+    #[must_use]
+    pub fn of_clients(&self) -> Self {
+        self.beside_spec_of(self)
+    }
+
+    /// The users other than `default` and those that the spec gives in the table `own`.
+    #[must_use]
+    pub fn beside_spec_of(&self, own: &Self) -> Self {
+        let is_free =
+            |name: &str| name != DEFAULT && own.users.get(name).is_none_or(|user| user.given.is_none());
+        let users = self.users.iter().filter(|(name, _)| is_free(name));
+        Self { users: users.map(|(name, user)| (name.clone(), user.clone())).collect(), ..Self::default() }
+    }
+
     /// A table with only this user, also if it was deleted.
     #[must_use]
     pub fn only(&self, name: &str) -> Self {

@@ -15,7 +15,7 @@ use crate::command::table::{self, NAME_MAX, Table};
 /// Commands that nodes and clients of a cluster need under their original names.
 const NEEDED: &[&str] = &[
     "auth", "client", "cluster", "hello", "kv", "ping", "psync", "quit", "replconf", "reset", "select",
-    "sync",
+    "sitesync", "sync",
 ];
 
 /// The table with the new names. Set once, if any command was renamed.

@@ -77,6 +77,7 @@ export function findings(cluster) {
   }
   add(condition(cluster, "Durable", "False"), "warn", "Writes are not as safe as specified");
   add(condition(cluster, "Restorable", "False"), "warn", "Backups are not up to date");
+  add(condition(cluster, "SitesInSync", "False"), "warn", "The sites are not in sync");
   add(condition(cluster, "Exposed", "False"), "warn", "Not reachable from outside");
   if ((cluster.fullest ?? 0) >= NEARLY_FULL) {
     found.push({

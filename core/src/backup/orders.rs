@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Manifest;
 use crate::id::ClusterUid;
 use crate::key_groups::KeyGroups;
+use crate::sites::{PeerSettings, SiteReport};
 use crate::slot::SlotSet;
 use crate::source::Source;
 
@@ -63,6 +64,9 @@ pub struct Settings {
     pub backup: Option<BackupSettings>,
     /// `spec.restore`.
     pub restore: Option<RestoreSettings>,
+    /// The other site of `spec.sites`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer: Option<PeerSettings>,
 }
 
 /// How a cluster is archived.
@@ -172,6 +176,8 @@ pub struct Report {
     pub drill: Option<Drill>,
     /// The restore that is under way.
     pub restore: Option<RestoreReport>,
+    /// The link to the other site; `None` without one, and until the own masters have answered.
+    pub sites: Option<SiteReport>,
 }
 
 /// What can be restored from an archive.

@@ -158,6 +158,10 @@ mod kind {
 /// The text of a library of functions.
 pub type Text = Arc<[u8]>;
 
+/// The beginning of the one text in [`Aux::functions`] that is no library, but the record of a shard about its sites. Snapshots have it
+/// as the auxiliary field `kv-site`. No library begins like this.
+pub const SITE_RECORD: &[u8] = b"kv-site:";
+
 /// The auxiliary fields of a snapshot, which describe it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Aux {
@@ -177,7 +181,7 @@ pub struct Aux {
     pub write_epoch: Option<Epoch>,
     /// Whether the snapshot is the base of an append-only file (`aof-base`).
     pub aof_base: bool,
-    /// The texts of the libraries of functions.
+    /// The texts of the libraries of functions, and perhaps a [`SITE_RECORD`]. Programs construct this type, so it can get no further field.
     pub functions: Vec<Text>,
     /// How many items of module data the snapshot contained. They were skipped.
     pub left_out: u32,

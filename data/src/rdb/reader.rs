@@ -234,6 +234,7 @@ fn note_aux(aux: &mut Aux, name: &[u8], value: &[u8]) {
         b"repl-offset" => aux.repl_offset = text.parse().ok(),
         b"repl-stream-db" => aux.repl_stream_db = text.parse().ok(),
         b"kv-write-epoch" => aux.write_epoch = text.parse().ok().map(Epoch),
+        b"kv-site" if value.starts_with(super::SITE_RECORD) => aux.functions.push(value.into()),
         b"aof-base" => aux.aof_base = text == "1",
         _ => {}
     }

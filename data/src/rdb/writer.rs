@@ -61,7 +61,12 @@ impl Piece {
     /// Writes libraries of functions.
     pub(super) fn libraries(&mut self, texts: &[Text]) {
         for text in texts {
-            self.bytes.push(opcode::FUNCTION2);
+            if text.starts_with(super::SITE_RECORD) {
+                self.bytes.push(opcode::AUX);
+                self.string(b"kv-site");
+            } else {
+                self.bytes.push(opcode::FUNCTION2);
+            }
             self.string(text);
         }
     }

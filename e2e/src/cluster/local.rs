@@ -336,6 +336,11 @@ impl Local {
     /// Kills all processes at once, and deletes all files.
     pub fn destroy(mut self) {
         self.operator.take().iter_mut().for_each(|operator| _ = operator.start_kill());
+        self.kill_all();
+    }
+
+    /// Kills all processes at once. The files stay.
+    pub fn kill_all(&self) {
         for (pid, _) in processes_in(self.folder.path()) {
             let _gone = signal(pid, Signal::SIGKILL);
         }

@@ -23,6 +23,7 @@ mod proxy_keys;
 mod quorum;
 mod restart;
 mod sentinel;
+mod sites;
 mod split_transactions;
 mod switchover;
 mod tls;

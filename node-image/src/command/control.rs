@@ -45,6 +45,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         }
         b"export" if matches!(args.len(), 6 | 7) => return export(server, key, args),
         b"stream" => return super::stream::stream(server, key, args),
+        b"site" if args.len() >= 5 => return super::sites::site(server, key, args),
         b"map" if args.len() == 3 => map(server, args),
         b"learn" if args.len() == 3 => learn(server, args),
         b"config" if args.len() == 3 => config(server, args),
@@ -60,7 +61,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | COMBINED | DAMAGE | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | USERS [[CHECK] table]",
             ));
         }
     };
@@ -74,7 +75,7 @@ impl From<Refusal> for CommandError {
     }
 }
 
-fn json<T: serde::de::DeserializeOwned>(text: &[u8], what: &str) -> Result<T, CommandError> {
+pub(super) fn json<T: serde::de::DeserializeOwned>(text: &[u8], what: &str) -> Result<T, CommandError> {
     serde_json::from_slice(text).map_err(|error| CommandError::text(format!("ERR invalid {what}: {error}")))
 }
 
@@ -260,6 +261,7 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     super::admin::set_directives(server, dropped.chain(named))?;
     server.given = before;
     shared::end_given(server);
+    server.take_site_wish();
     crate::persist::tiering::store(&server.config.dir(), &server.config.settings).map_err(|error| {
         CommandError::text(format!("ERR cannot store the directives of tiering for the next start: {error}"))
     })?;

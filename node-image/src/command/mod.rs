@@ -26,6 +26,7 @@ mod reference;
 pub(crate) mod registry;
 mod replication;
 mod scripts;
+mod sites;
 mod slot_migrations;
 mod slot_stats;
 mod stream;

@@ -5,7 +5,7 @@ use kv_data::command::row::Row;
 
 use super::{
     Handler, acl, admin, cluster, connection, control, debug, fault, functions, migrate, observe, pubsub,
-    replication, scripts, table, transactions,
+    replication, scripts, sites, table, transactions,
 };
 use crate::sentinel;
 use crate::server::ServerHandler;
@@ -19,6 +19,7 @@ const ON_SERVER: &[&[Row<ServerHandler>]] = &[
     observe::COMMANDS,
     debug::COMMANDS,
     replication::COMMANDS,
+    sites::COMMANDS,
     cluster::COMMANDS,
     control::COMMANDS,
     fault::COMMANDS,

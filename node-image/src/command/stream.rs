@@ -54,6 +54,6 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
     Ok(())
 }
 
-fn json(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
+pub(super) fn json(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
     serde_json::to_vec(value).map_err(|error| CommandError::text(format!("ERR {error}")))
 }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_core::slot::Slot;
+use kv_core::slot::{Slot, SlotSet};
 
 use super::pace;
 use super::rdb::{Aux, ColdValues, Layout, PartedValue, Piece, RdbWriter, bloom_blocks};
@@ -66,6 +66,8 @@ struct Walk {
     parted: VecDeque<PartedValue>,
     /// Why values on disk were not to be had.
     disk_error: Option<String>,
+    /// The slots whose keys are serialised; `None` for all.
+    only: Option<SlotSet>,
 }
 
 /// A value that is serialised in parts.
@@ -152,11 +154,17 @@ impl Walker {
             cold,
             parted: VecDeque::new(),
             disk_error,
+            only: None,
         };
         let walk = Arc::new(Mutex::new(walk));
         // This drops the observer of an earlier snapshot, which aborts that snapshot.
         drop(keyspace.observe(Some(Box::new(Observer(Arc::clone(&walk))))));
         Self(walk)
+    }
+
+    /// Leaves out the keys of other slots, in a snapshot that has just begun.
+    pub(crate) fn restrict(&self, slots: SlotSet) {
+        lock(&self.0).only = Some(slots);
     }
 
     /// Serialises pages until `budget` bytes wait to be taken. Pages that clients changed count, too. Each call
@@ -252,7 +260,7 @@ impl Walk {
                         (self.slot, self.page) = (slot, 0);
                     }
                     let (db, page) = (self.db, self.page);
-                    if keyspace.visit_page(db, slot, page, |page| self.visit(db, page)) {
+                    if self.has(slot) && keyspace.visit_page(db, slot, page, |page| self.visit(db, page)) {
                         self.page += 1;
                     } else {
                         (self.slot, self.page) = (slot.saturating_add(1), 0);
@@ -265,6 +273,10 @@ impl Walk {
             }
         }
         self.state
+    }
+
+    fn has(&self, slot: Slot) -> bool {
+        self.only.as_ref().is_none_or(|only| only.contains(slot))
     }
 
     fn is_due(&self) -> bool {
@@ -346,9 +358,9 @@ impl Walk {
 }
 
 impl WriteObserver for Observer {
-    fn before_write(&mut self, db: usize, _slot: Slot, page: &mut Page) {
+    fn before_write(&mut self, db: usize, slot: Slot, page: &mut Page) {
         let mut walk = lock(&self.0);
-        if walk.state == Ok(false) {
+        if walk.state == Ok(false) && walk.has(slot) {
             walk.visit(db, page);
         }
     }

@@ -100,6 +100,13 @@ impl SyncJob {
         Ok(Self { sinks: Vec::new(), way: Way::File { save } })
     }
 
+    /// Leaves out the keys of other slots. For a snapshot that is sent while it is being made, and has just begun.
+    pub(crate) fn restrict(&self, slots: kv_core::slot::SlotSet) {
+        if let Way::Stream { walker, .. } = &self.way {
+            walker.restrict(slots);
+        }
+    }
+
     /// Whether the snapshot can continue now. The receivers are not considered here.
     #[must_use]
     pub fn can_step(&self) -> bool {

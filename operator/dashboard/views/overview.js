@@ -101,6 +101,15 @@ function proxies({ proxy, readsFrom, processes }) {
   return panel("Proxies", h("code", {}, proxy.address), h("ul.rows", {}, proxy.instances?.map(row)), note(reads));
 }
 
+/** The role of this site, the lag of the standby, and receipts. The banner has them while something is wrong.
+ * @param {Cluster} cluster */
+function sites(cluster) {
+  const told = condition(cluster, "SitesInSync", "True");
+  if (!told) return undefined;
+  const lines = told.message.split("; ").map((text) => h("li", {}, message(text)));
+  return panel("Sites", badge({ word: "In sync", level: "good" }), h("ul.rows", {}, lines));
+}
+
 /** @type {View} */
 export const overview = {
   title: "Overview",
@@ -118,7 +127,7 @@ export const overview = {
       ],
       ["Commands/s at masters", compact(cluster.commandsPerSecond)],
     ]);
-    const side = h("div.stack.side", {}, next(cluster), lastFailover(cluster), proxies(cluster));
+    const side = h("div.stack.side", {}, next(cluster), sites(cluster), lastFailover(cluster), proxies(cluster));
     return [
       h("div.panel", {}, numbers),
       h("div.columns", {}, side, h("div.stack", {}, topology(cluster), machines(cluster))),

@@ -10,7 +10,7 @@ use kv_core::shard::Role;
 use super::show::{age, columns, size, words};
 use crate::crd::{
     HIBERNATED, KvCluster, KvClusterStatus, MoveState, NodeHealth, NodeStatus, PAUSED, ProxyStatus,
-    RESTORABLE, RESTORED, Receipt, ShardStatus, State, UNUSED_VOLUMES,
+    RESTORABLE, RESTORED, Receipt, SITES_IN_SYNC, ShardStatus, State, UNUSED_VOLUMES,
 };
 use crate::engine::{SHARDABLE, STALLED};
 
@@ -209,6 +209,8 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
         ("Adopting", true) => "Adopting",
         (RESTORABLE, true) => RESTORABLE,
         (RESTORABLE, false) => "Not restorable",
+        (SITES_IN_SYNC, true) => "Sites in sync",
+        (SITES_IN_SYNC, false) => "Sites not in sync",
         (RESTORED, true) => RESTORED,
         (RESTORED, false) => "Not restored",
         (UNUSED_VOLUMES, true) => "Unused volumes",

@@ -55,6 +55,7 @@ added_fields! {
     super::key_groups::Groups,
     super::private_key::PrivateKey,
     super::settle_time::SettleTime,
+    super::sites::Sites,
     super::state::WantedState,
     super::tiering::Tiering,
     super::transactions::AcrossShards,

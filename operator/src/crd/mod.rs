@@ -45,6 +45,7 @@ mod schema;
 mod service;
 mod service_template;
 mod settle_time;
+mod sites;
 mod source;
 mod state;
 mod status;
@@ -95,6 +96,7 @@ pub(crate) use schema::{backup_definition, template_of, yaml_of};
 pub use schema::{definition, definition_template, definition_yaml};
 pub use service::{IpFamily, IpFamilyPolicy, Service};
 pub use service_template::ServiceTemplate;
+pub(crate) use sites::{SITES_IN_SYNC, SitePeer, Sites};
 pub use source::{Source, SourceMaster, Writers};
 pub(crate) use state::WantedState;
 pub(crate) use status::{HIBERNATED, PAUSED, RESTARTING, UNUSED_VOLUMES};
@@ -149,6 +151,7 @@ pub type MoveStep = MoveState;
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(transform = added::in_schema::<WantedState>, transform = added::in_schema::<Updates>)]
 #[schemars(transform = added::in_schema::<Backup>, transform = added::in_schema::<Restore>)]
+#[schemars(transform = added::in_schema::<Sites>)]
 #[schemars(rename = "KvClusterSpec", transform = added::in_schema::<key_groups::Groups>, extend("x-kubernetes-validations" = [
     {
         "rule": "(has(self.storage) && has(self.storage.volume)) == (has(oldSelf.storage) && has(oldSelf.storage.volume))",

@@ -17,7 +17,7 @@ use kv_core::spec::ClusterSpec;
 use super::duration::duration;
 use super::quantity::{meant, quantity};
 use super::schema::MAX_NAME;
-use super::{GameDays, KvCluster, TIERING, added, memory};
+use super::{GameDays, KvCluster, Sites, TIERING, added, memory};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::Archiving;
 
@@ -109,6 +109,10 @@ impl KvCluster {
         found.0.extend(wrong_directives(&config));
         config.extend(groups.map(|groups| (key_groups::FIELD.to_owned(), groups.to_string())));
         config.extend(busy_after.map(|milliseconds| (BUSY_AFTER.to_owned(), milliseconds.to_string())));
+        if let Some(sites) = spec.added::<Sites>() {
+            found.sites(&sites);
+            config.extend(sites.directives());
+        }
         config.extend(Lifecycle::entry(self));
         config.extend(Archiving::entry(self));
         if memory::is_derived(spec)

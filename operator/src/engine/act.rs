@@ -92,7 +92,10 @@ impl<P: Provider + 'static> Engine<P> {
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
             if let Step::Do(action, reason) = &shard.step {
-                if self.tiering.holds(action, observed) {
+                // A node that has not heard of the sites would take writes at a standby.
+                if self.tiering.holds(action, observed)
+                    || (self.has_sites() && self.awaits_directives(action, observed))
+                {
                     continue;
                 }
                 let (action, reason, index) = (action.clone(), reason.clone(), shard.index);
@@ -114,6 +117,15 @@ impl<P: Provider + 'static> Engine<P> {
                 });
             }
         }
+    }
+
+    /// Whether an action would found a shard, or elect a master, before that master has got any directives since its start.
+    fn awaits_directives(&self, action: &Action, observed: &Observed) -> bool {
+        let Action::Accept { config, .. } = action else { return false };
+        let mut reports =
+            observed.shards.iter().flat_map(|shard| &shard.nodes).filter_map(|node| node.report.as_ref());
+        self.tiering.awaited.contains(&config.master)
+            && reports.any(|report| report.id == config.master && report.config_digest.is_empty())
     }
 
     /// Sends the cluster map to the nodes that do not have it.

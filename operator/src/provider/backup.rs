@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use kv_core::backup::orders::{BackupSettings, RestoreSettings, Settings, StoreSettings};
 use kv_core::id::ClusterUid;
+use kv_core::sites::PeerSettings;
 use serde::{Deserialize, Serialize};
 
-use crate::crd::{Backup, Encryption, KvCluster, Restore, Store, Stream, WantedState};
+use crate::crd::{Backup, Encryption, KvCluster, Restore, SitePeer, Sites, Store, Stream, WantedState};
 use crate::restore::{self, Record};
 
 /// The name of the program.
@@ -16,21 +17,24 @@ pub(crate) const PROGRAM: &str = "kv-backup";
 /// The entry of the planner's `config` that brings [`Archiving`] to engine and provider, whose types can get no further field.
 const ENTRY: &str = "spec.backup";
 
-/// What a KvCluster says about backups and a restore.
+/// What a KvCluster says about backups, a restore and sites.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Archiving {
     /// The UID of the KvCluster. Nodes on the volumes of a former one have that one's.
     pub uid: String,
     pub backup: Option<Backup>,
     pub restore: Option<Restore>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<Sites>,
     pub work: Option<BackupWork>,
 }
 
 impl Archiving {
-    /// The entry for the `config` of a cluster; `None` if it has no backups, and never had a restore.
+    /// The entry for the `config` of a cluster; `None` if it has no backups and no sites, and never had a restore.
     pub(crate) fn entry(cluster: &KvCluster) -> Option<(String, String)> {
         let (backup, restore) = (cluster.spec.added::<Backup>(), cluster.spec.added::<Restore>());
-        if backup.is_none() && restore.is_none() && Record::of(cluster).is_none() {
+        let sites = cluster.spec.added::<Sites>();
+        if backup.is_none() && restore.is_none() && sites.is_none() && Record::of(cluster).is_none() {
             return None;
         }
         let uid = cluster.metadata.uid.clone().unwrap_or_default();
@@ -38,6 +42,7 @@ impl Archiving {
             uid,
             backup,
             restore,
+            sites,
             work: BackupWork::until_nodes_stop(cluster),
         })
         .ok()?;
@@ -59,6 +64,9 @@ pub(crate) struct BackupWork {
     pub backup: Option<Backup>,
     /// `spec.restore`, until the restore is finished.
     pub restore: Option<Restore>,
+    /// The other site of `spec.sites`. The nodes have the rest of that field, so a switchover restarts nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<SitePeer>,
 }
 
 /// The part of the configuration that follows from where `kv-backup` runs. Fields without a comment are those of [`Settings`].
@@ -87,8 +95,9 @@ impl BackupWork {
         let (asked, record) = (cluster.spec.added(), Record::of(cluster));
         let restore = restore::under_way(asked.as_ref(), record.as_ref()).cloned();
         let backup = cluster.spec.added::<Backup>().filter(|_| restore.is_none());
-        let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore };
-        (work.backup.is_some() || work.restore.is_some()).then_some(work)
+        let peer = cluster.spec.added::<Sites>().and_then(|sites| sites.peers.into_iter().next());
+        let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, peer };
+        (work.backup.is_some() || work.restore.is_some() || work.peer.is_some()).then_some(work)
     }
 
     /// The stores that the program uses, each with its keys.
@@ -106,13 +115,14 @@ impl BackupWork {
 
     /// The names of the Secrets that the program reads. A name may come twice.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
-        self.stores().flat_map(|(store, keys)| {
+        let of_stores = self.stores().flat_map(|(store, keys)| {
             let others = [store.ca_secret_ref.as_ref(), keys.map(|keys| &keys.secret_ref)];
             store
                 .credentials_secret()
                 .into_iter()
                 .chain(others.into_iter().flatten().map(|secret| secret.name.as_str()))
-        })
+        });
+        of_stores.chain(self.peer.iter().flat_map(SitePeer::secrets))
     }
 
     /// What [`SightedBackup::restore_id`] is for a process that was started for this work.
@@ -134,6 +144,18 @@ impl BackupWork {
             time_ms: restore.time_ms(),
             keys: restore.keys.clone(),
         });
+        let peer = self.peer.as_ref().map(|peer| {
+            let (host, port) = peer.host_and_port().unwrap_or_default();
+            let ca_file =
+                peer.ca_secret_ref.as_ref().map(|secret| (place.secret_dir)(&secret.name).join("ca.crt"));
+            PeerSettings {
+                name: peer.name.clone(),
+                host,
+                port,
+                secret_dir: (place.secret_dir)(&peer.secret_ref.name),
+                ca_file,
+            }
+        });
         let BackupPlace { uid, listen, nodes, password_file, tls_file, scratch, node_program, .. } = place;
         let cluster = self.cluster.clone();
         Settings {
@@ -147,6 +169,7 @@ impl BackupWork {
             node_program,
             backup,
             restore,
+            peer,
         }
     }
 }

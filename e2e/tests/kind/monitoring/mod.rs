@@ -162,6 +162,15 @@ impl Watched {
         self.apply(json!({})).await
     }
 
+    async fn the_other_site_is_missing(&mut self) -> Result<()> {
+        self.healthy().await?;
+        let peers = [json!({"name": "us", "address": "127.0.0.1:1", "secretRef": {"name": "us"}})];
+        self.apply(json!({"sites": {"self": "eu", "primary": "eu", "peers": peers}})).await?;
+        self.has_values("kv_site_link_up == 1").await?;
+        self.firing(&["KvSitesNotInSync"]).await?;
+        self.apply(json!({})).await
+    }
+
     async fn the_certificate_ends_soon(&mut self) -> Result<()> {
         self.healthy().await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
@@ -265,6 +274,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     }
     watched.nobody_replaces_a_frozen_master().await?;
     watched.kv_backup_freezes().await?;
+    watched.the_other_site_is_missing().await?;
     watched.the_certificate_ends_soon().await?;
     watched.healthy().await?;
     watched.tiering_begins().await?;

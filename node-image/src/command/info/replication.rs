@@ -55,6 +55,10 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             line!(text, "replica_announced:{}", u8::from(server.config.settings.bool("replica-announced")));
         }
     }
+    if let Some(record) = server.site_record() {
+        line!(text, "kv_site_role:{}", format!("{:?}", record.stage.role).to_lowercase());
+        line!(text, "kv_site_epoch:{}", record.stage.epoch);
+    }
     let replicas: Vec<_> = server.clients.feeds().collect();
     line!(text, "connected_slaves:{}", replicas.len());
     if let Some((good, _)) = server.good_replicas() {

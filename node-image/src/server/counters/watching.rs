@@ -76,7 +76,7 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
             index > 2 && index % 2 == 1 && directive().is_some_and(logs_in)
         }
         // They contain passwords, or hashes of them.
-        "kv" => index > 1 && (args.is(1, "USERS") || args.is(1, "CONFIG")),
+        "kv" => index > 1 && (args.is(1, "USERS") || args.is(1, "SITE") || args.is(1, "CONFIG")),
         _ => false,
     };
     let all = args.all().iter().enumerate();

@@ -266,10 +266,10 @@ impl Server {
         }
     }
 
-    /// Decides what happens to expired keys. A master removes them, and replicates the removal. A replica, or a master
+    /// Decides what happens to expired keys. A master removes them, and replicates the removal. A replica, a standby site, or a master
     /// whose writes are held, only hides them.
     pub(in crate::server) fn set_expiry_mode(&mut self) {
-        let mode = if self.may_originate() { ExpiryMode::Delete } else { ExpiryMode::Hide };
+        let mode = if self.may_remove_keys() { ExpiryMode::Delete } else { ExpiryMode::Hide };
         self.keyspace.set_expiry_mode(mode);
     }
 

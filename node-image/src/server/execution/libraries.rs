@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, change_libraries};
+use crate::persist::rdb::SITE_RECORD;
 use crate::script::{Functions, Text};
 use crate::server::{Cause, ClientKey, Server};
 use crate::{notice, warning};
@@ -35,10 +36,11 @@ impl Server {
         }
     }
 
-    /// Replaces all libraries by the libraries of a snapshot.
+    /// Replaces all libraries by those of a snapshot, and the record of the sites, which comes among them.
     pub(in crate::server) fn take_libraries(&mut self, texts: &[Text]) {
         self.functions = Functions::default();
-        for text in texts {
+        self.take_site_record(texts);
+        for text in texts.iter().filter(|text| !text.starts_with(SITE_RECORD)) {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
                 self.note_left_out("A library of functions in a snapshot", &error.to_string());
             }

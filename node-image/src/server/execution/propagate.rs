@@ -191,7 +191,7 @@ impl Server {
             };
         };
         match beside {
-            Beside::Nothing => {}
+            Beside::Nothing => self.note_site_command(args),
             Beside::Select => {
                 let db = select(args, databases)?;
                 client.db = db;

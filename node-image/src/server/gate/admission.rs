@@ -307,6 +307,9 @@ impl Server {
         if self.replication.link().is_some() && !self.is_writable_replica() {
             return refuse("READONLY You can't write against a read only replica.");
         }
+        if self.is_standby() {
+            return Verdict::Refuse(self.standby_refusal());
+        }
         if self.holds_writes() {
             return Verdict::Hold;
         }
@@ -339,6 +342,12 @@ impl Server {
     /// Whether this node may add to the replication stream now.
     pub(crate) fn may_originate(&self) -> bool {
         self.gate.marking_until.is_none() && self.may_signal()
+    }
+
+    /// Whether this node may remove keys that no command has asked it to: by expiry or eviction.
+    #[inline]
+    pub(in crate::server) fn may_remove_keys(&self) -> bool {
+        self.may_originate() && !self.is_standby()
     }
 
     /// Whether this node may add what changes no data, such as a request for acknowledgements. A mark does not hold that.

@@ -10,6 +10,7 @@ mod heartbeat;
 mod reader;
 mod reader_snapshot;
 mod requests;
+mod sites;
 mod staleness;
 mod uses;
 
@@ -47,6 +48,8 @@ pub(crate) struct Replication {
     reader: reader::Reader,
     /// The snapshot that is being made for that program.
     reader_snapshot: Option<Box<reader_snapshot::ReaderSnapshot>>,
+    /// The shard's role among the sites.
+    site: sites::Site,
 }
 
 impl Replication {
@@ -66,6 +69,7 @@ impl Replication {
             uses: uses::Uses::default(),
             reader: reader::Reader::default(),
             reader_snapshot: None,
+            site: sites::Site::default(),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Serves the reader of the stream, such as `kv-backup`. It has no feed, so it counts for nothing that replicas count for. It gets only
-//! what a failover keeps, and a limited share of the backlog.
+//! Serves the readers of the stream: `kv-backup`, and the link of a standby site. A reader has no feed, so it counts for nothing that
+//! replicas count for. It gets only what a failover keeps, and a limited share of the backlog.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +7,10 @@ use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
 use kv_core::control::NodeState;
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_core::sites::PIECE;
 
 use crate::command::CommandError;
 use crate::server::{Refusal, Server};
-
-/// The most bytes of the stream in one answer. Clients wait while they are copied.
-const PIECE: usize = 256 * 1024;
 
 /// The most bytes of the stream that are kept for the reader, unless the data is large.
 const MOST_KEPT: u64 = 64 * 1024 * 1024;
@@ -20,13 +18,31 @@ const MOST_KEPT: u64 = 64 * 1024 * 1024;
 /// With much data, this fraction of its size may be kept of the stream.
 const PART_KEPT: u64 = 16;
 
-/// For how long the stream is kept for a reader that does not ask.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Who reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Backup,
+    Site,
+}
 
-/// What a master knows of the reader.
+impl Purpose {
+    /// For how long the stream is kept for a reader that does not ask. The network between sites fails for longer than a pod does.
+    const fn patience(self) -> Duration {
+        Duration::from_secs(if matches!(self, Self::Backup) { 300 } else { 3600 })
+    }
+}
+
+impl std::fmt::Display for Purpose {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if *self == Self::Backup { "a backup" } else { "the standby site" })
+    }
+}
+
+/// What a master knows of the readers.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
-    wanted: Option<Wanted>,
+    for_backup: Option<Wanted>,
+    for_site: Option<Wanted>,
     /// The offset up to which replicas were asked to acknowledge the stream.
     asked: u64,
     /// Since when the reader has found this master without replicas.
@@ -47,7 +63,14 @@ struct Wanted {
 impl Reader {
     /// Whether a reader has asked for the stream lately.
     pub(super) fn is_known(&self) -> bool {
-        self.wanted.is_some()
+        self.for_backup.is_some() || self.for_site.is_some()
+    }
+
+    const fn wanted(&mut self, purpose: Purpose) -> &mut Option<Wanted> {
+        match purpose {
+            Purpose::Backup => &mut self.for_backup,
+            Purpose::Site => &mut self.for_site,
+        }
     }
 }
 
@@ -73,6 +96,13 @@ impl Server {
         offset: u64,
         kept: u64,
     ) -> Result<(Head, Vec<u8>), Refusal> {
+        let head = self.stream_head()?;
+        let bytes = self.read_confirmed(Purpose::Backup, &head, (replid, offset), kept);
+        Ok((head, bytes))
+    }
+
+    /// The state of the stream. Replicas are asked to confirm the rest of it.
+    pub(super) fn stream_head(&mut self) -> Result<Head, Refusal> {
         let config = self.config_for_reader()?;
         let (epoch, members, acknowledge) = (config.epoch, config.members.len(), config.acknowledge);
         self.log.record();
@@ -86,7 +116,18 @@ impl Server {
         }
         let history = self.log.history();
         let (previous, start, end) = (history.previous.clone(), history.backlog.start(), history.offset());
-        let head = Head { epoch, replid: history.replid.clone(), previous, start, end, confirmed };
+        Ok(Head { epoch, replid: history.replid.clone(), previous, start, end, confirmed })
+    }
+
+    /// Confirmed bytes from an offset of a history on. The stream is kept from `kept` on.
+    pub(super) fn read_confirmed(
+        &mut self,
+        purpose: Purpose,
+        head: &Head,
+        (replid, offset): (&str, u64),
+        kept: u64,
+    ) -> Vec<u8> {
+        let (history, &Head { end, confirmed, .. }) = (self.log.history(), head);
         let goes_on = head.continues(replid, offset);
         let length =
             usize::try_from(confirmed.saturating_sub(offset)).map_or(PIECE, |length| length.min(PIECE));
@@ -97,8 +138,19 @@ impl Server {
             bytes.extend_from_slice(more.get(..length - bytes.len()).unwrap_or(more));
         }
         let (kept, offset) = if goes_on { (kept, offset) } else { (end, end) };
-        self.replication.reader.wanted = Some(Wanted { kept, offset, at: self.clock.instant });
-        Ok((head, bytes))
+        *self.replication.reader.wanted(purpose) = Some(Wanted { kept, offset, at: self.clock.instant });
+        bytes
+    }
+
+    /// Keeps the stream from its present end on, and what the reader has asked for before while that is within the limit.
+    pub(super) fn keep_stream_for(&mut self, purpose: Purpose) {
+        let (offset, at, wanted) =
+            (self.log.offset(), self.clock.instant, self.replication.reader.wanted(purpose));
+        *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
+    }
+
+    pub(super) fn forget_reader(&mut self, purpose: Purpose) {
+        *self.replication.reader.wanted(purpose) = None;
     }
 
     /// The offset up to which a failover keeps the stream. Nothing counts before the barrier of this epoch does.
@@ -119,14 +171,24 @@ impl Server {
         if offset < self.gate.durability().barrier() { 0 } else { offset }
     }
 
-    /// The first position of the stream that is kept for the reader.
+    /// The first position of the stream that is kept for the readers.
     #[inline]
     pub(super) fn needed_by_reader(&mut self) -> u64 {
-        let Some(Wanted { kept, offset, at }) = self.replication.reader.wanted else { return u64::MAX };
-        if self.clock.instant.saturating_duration_since(at) > PATIENCE || self.replication.link.is_some() {
+        if !self.replication.reader.is_known() {
+            return u64::MAX;
+        }
+        let needed = self.needed_for(Purpose::Backup).min(self.needed_for(Purpose::Site));
+        if self.replication.link.is_some() || !self.replication.reader.is_known() {
             self.replication.reader = Reader::default();
             return u64::MAX;
         }
+        needed
+    }
+
+    fn needed_for(&mut self, purpose: Purpose) -> u64 {
+        let (now, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
+        wanted.take_if(|wanted| now.saturating_duration_since(wanted.at) > purpose.patience());
+        let Some(Wanted { kept, offset, .. }) = *wanted else { return u64::MAX };
         let (end, most) = (self.log.offset(), MOST_KEPT.max(self.keyspace.used_memory() as u64 / PART_KEPT));
         let needed = [kept, offset].into_iter().find(|from| end.saturating_sub(*from) <= most);
         let is_extra = |from: &u64| end.saturating_sub(*from) > self.tunables.backlog as u64;

@@ -5,8 +5,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use kv_core::backup::stream::SnapshotStart;
+use kv_core::slot::SlotSet;
 
+use super::reader::Purpose;
 use crate::command::CommandError;
+use crate::persist::rdb::Aux;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::{notice, warning};
@@ -27,6 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct ReaderSnapshot {
     id: String,
+    purpose: Purpose,
     /// `None` after the last byte; an error if the snapshot was given up.
     job: Result<Option<SyncJob>, String>,
     bytes: VecDeque<u8>,
@@ -46,6 +50,19 @@ impl ReaderSnapshot {
 impl Server {
     /// Begins a snapshot in place of an earlier one. Fails while this node lacks the shard's data, or makes another snapshot.
     pub(crate) fn begin_reader_snapshot(&mut self) -> Result<SnapshotStart, CommandError> {
+        self.begin_snapshot_for(Purpose::Backup, None)
+    }
+
+    /// The same for any reader, and with `slots` only of these. A standby site waits for a backup, or each would end the other's for ever.
+    pub(super) fn begin_snapshot_for(
+        &mut self,
+        purpose: Purpose,
+        slots: Option<SlotSet>,
+    ) -> Result<SnapshotStart, CommandError> {
+        let running = self.replication.reader_snapshot.as_ref().filter(|snapshot| snapshot.job.is_ok());
+        if purpose == Purpose::Site && running.is_some_and(|snapshot| snapshot.purpose == Purpose::Backup) {
+            return Err(CommandError::text("TRYAGAIN this node makes a snapshot for a backup"));
+        }
         self.give_up_reader_snapshot("another one was asked for");
         if !self.routing.may_feed() || self.log.history().replid.is_empty() {
             return Err(CommandError::text("TRYAGAIN this node does not have the data of its shard"));
@@ -54,12 +71,15 @@ impl Server {
             return Err(CommandError::text("TRYAGAIN this node makes another snapshot"));
         }
         self.log.record();
-        let (id, aux) = (random_hex(&mut self.random), self.snapshot_aux());
+        // The data goes to other clusters, which have no use for the record of the sites.
+        let (id, aux) =
+            (random_hex(&mut self.random), Aux { functions: self.functions.texts(), ..self.snapshot_aux() });
         let job = SyncJob::stream(&mut self.keyspace, &aux, Vec::new(), String::new());
+        slots.into_iter().for_each(|slots| job.restrict(slots));
         let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
         self.replication.reader_snapshot =
-            Some(Box::new(ReaderSnapshot { id: id.clone(), job: Ok(Some(job)), bytes, asked_at }));
-        notice!("Starting a snapshot for a backup at offset {}", self.log.offset());
+            Some(Box::new(ReaderSnapshot { id: id.clone(), purpose, job: Ok(Some(job)), bytes, asked_at }));
+        notice!("Starting a snapshot for {purpose} at offset {}", self.log.offset());
         Ok(SnapshotStart {
             id,
             replid: self.log.history().replid.clone(),
@@ -118,7 +138,7 @@ impl Server {
             && (self.is_short_of_memory() || self.eviction_awaits_snapshot())
         {
             self.give_up_reader_snapshot(
-                "memory is short, and the store takes it more slowly than clients write",
+                "memory is short, and its reader takes it more slowly than clients write",
             );
         }
     }
@@ -128,7 +148,7 @@ impl Server {
         let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) else {
             return;
         };
-        warning!("The snapshot for a backup was given up: {why}");
+        warning!("The snapshot for {} was given up: {why}", snapshot.purpose);
         snapshot.bytes = VecDeque::new();
         if let Ok(Some(job)) = std::mem::replace(&mut snapshot.job, Err(why.to_owned())) {
             job.abort(&mut self.keyspace);

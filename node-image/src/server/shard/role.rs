@@ -50,6 +50,7 @@ impl Server {
                 self.routing.set_data(DataState::Live);
                 self.inherit_across_slots();
                 self.begin_epoch();
+                self.lead_site();
             }
             Some(Role::Replica) => {
                 self.leave_source(false);

@@ -83,6 +83,11 @@ impl Server {
             || (!self.storage.eviction.unfinished && self.is_over_maxmemory() && !self.can_spill())
     }
 
+    /// Whether the process has no more memory to give, whatever `maxmemory` says.
+    pub(in crate::server) fn is_memory_exhausted(&self) -> bool {
+        self.storage.compaction.is_exhausted
+    }
+
     /// Whether there are keys that the policy may evict.
     pub(in crate::server) fn has_evictable_keys(&self) -> bool {
         let keyspace = &self.keyspace;
@@ -102,6 +107,7 @@ impl Server {
     pub(in crate::server) fn eviction_awaits_snapshot(&self) -> bool {
         let evicts = || {
             self.replication.link().is_none()
+                && !self.is_standby()
                 && self.has_evictable_keys()
                 && self.is_over_maxmemory()
                 && !self.can_spill()
@@ -120,7 +126,7 @@ impl Server {
         }
         let Some(policy) = self.tunables.eviction_policy else { return };
         let (limit, counted) = (self.memory_limit().unwrap_or(u64::MAX), self.counted_memory());
-        if counted <= limit || !self.may_originate() || self.keyspace.tuning().imports || self.can_spill() {
+        if counted <= limit || !self.may_remove_keys() || self.keyspace.tuning().imports || self.can_spill() {
             self.storage.eviction.reached = counted;
             return;
         }

@@ -79,7 +79,7 @@ impl Server {
 
     /// Whether the search should continue in this period.
     pub(in crate::server) fn is_expiring(&self) -> bool {
-        self.storage.expiry.is_due() && self.may_originate() && !self.keyspace.tuning().imports
+        self.storage.expiry.is_due() && self.may_remove_keys() && !self.keyspace.tuning().imports
     }
 
     /// Searches for expired keys for a short time, and removes them.

@@ -241,7 +241,10 @@ impl Server {
                 self.apply_library(args);
                 Ok(())
             }
-            Some(_) => Ok(()),
+            Some(_) => {
+                self.note_site_command(args);
+                Ok(())
+            }
         }
     }
 
@@ -251,7 +254,7 @@ impl Server {
         let (keyspace, libraries) = self.read_snapshot()?;
         self.keyspace.replace_all(keyspace);
         self.take_libraries(&libraries);
-        let expired = if self.may_originate() { self.remove_expired() } else { 0 };
+        let expired = if self.may_remove_keys() { self.remove_expired() } else { 0 };
         self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
         Ok(())
     }
@@ -260,7 +263,8 @@ impl Server {
     /// Fails if the file cannot be read, or if one of its keys or libraries exists and `replaces` is not set.
     /// The data is then unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
-        let (loaded, libraries) = self.read_snapshot()?;
+        let (loaded, mut libraries) = self.read_snapshot()?;
+        libraries.retain(|text| !text.starts_with(rdb::SITE_RECORD));
         let now = self.clock.unix_ms;
         let databases = (0..loaded.databases()).map(|db| At { db, now });
         let entries = || databases.clone().flat_map(|at| loaded.entries(at).map(move |entry| (at, entry)));

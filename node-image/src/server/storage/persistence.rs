@@ -185,7 +185,7 @@ impl Server {
             repl_offset: Some(self.log.offset()),
             repl_stream_db: self.stream_db().and_then(|db| u32::try_from(db).ok()),
             write_epoch: self.routing.is_managed().then(|| self.routing.write_epoch()),
-            functions: self.functions.texts(),
+            functions: self.functions.texts().into_iter().chain(self.site_text()).collect(),
             ..Aux::default()
         }
     }

@@ -353,6 +353,9 @@ impl Server {
             std::iter::once((waiting.spec, Args::new(&waiting.args()))),
         ) {
             Verdict::Redirect(error) | Verdict::Refuse(error) => Some(error),
+            _ if self.is_standby() && waiting.spec.flags.contains(crate::command::Flags::WRITE) => {
+                Some(self.standby_refusal())
+            }
             Verdict::Run | Verdict::Queue | Verdict::Hold => None,
         }
     }

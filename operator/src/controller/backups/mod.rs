@@ -141,8 +141,8 @@ impl Operator {
             None => match provider.backup_work() {
                 Some(work) if work.restore.is_some() => Target::Restoring,
                 // It was paused in its hibernation.
-                Some(_) => Target::Hibernated,
-                None => Target::WithoutStore,
+                Some(work) if work.backup.is_some() => Target::Hibernated,
+                _ => Target::WithoutStore,
             },
         })
     }
@@ -176,12 +176,15 @@ impl Operator {
         Ok(())
     }
 
-    /// Renews the metrics of all clusters' backups.
+    /// Renews the metrics of all clusters' backups and sites.
     pub(super) fn show_backups(&self) {
         let engines = lock(&self.engines);
         let known =
             engines.iter().filter_map(|(key, engine)| Some((key.clone(), engine.provider.backup_state()?)));
         self.metrics.show_backups(known.collect());
+        let sites =
+            engines.iter().filter_map(|(key, engine)| Some((key.clone(), engine.provider.site_state()?)));
+        self.metrics.show_sites(sites.collect());
     }
 }
 

@@ -200,6 +200,7 @@ pub(super) fn gist(report: &Report) -> Report {
         problems: report.problems.clone(),
         drill: report.drill.clone(),
         restore: report.restore.clone(),
+        sites: report.sites.as_ref().map(super::sites::gist),
     };
     gist.running.iter_mut().for_each(|(_, progress)| coarse(progress));
     gist.restore.iter_mut().for_each(|restore| coarse(&mut restore.progress));

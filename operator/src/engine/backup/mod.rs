@@ -1,12 +1,13 @@
 //! `spec.backup` and `spec.restore`. The program `kv-backup` does the work, and the engine gives it orders.
 //!
 //! `attendant` talks to it, so a program that hangs delays no pass. `restore` has the steps of a restore. `restorable` and `restored`
-//! word the two conditions.
+//! word the two conditions. `sites` words that of `spec.sites`, whose link runs in the same program.
 
 mod attendant;
 mod restorable;
 mod restore;
 mod restored;
+mod sites;
 #[cfg(test)]
 mod tests;
 
@@ -25,10 +26,11 @@ pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
 use self::restore::{Phase, Restoring};
 pub(crate) use self::restored::RESTORE_FAILS;
 use self::restored::Restored;
+use self::sites::InSync;
 use super::jobs::Job;
 use super::turns::Turn;
 use super::{Engine, Wanted};
-use crate::crd::{KvClusterStatus, RESTORABLE, RESTORED, WantedState};
+use crate::crd::{KvClusterStatus, RESTORABLE, RESTORED, SITES_IN_SYNC, WantedState};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Provider};
@@ -68,9 +70,12 @@ impl Verdict {
     }
 }
 
-/// The type and the reason of the condition Restorable or Restored; `None` for any other.
+/// The type and the reason of the condition Restorable, Restored or SitesInSync; `None` for any other.
 pub(super) fn type_and_reason(condition: &Condition) -> Option<(&str, &str)> {
-    condition.reason.split_once('/').filter(|(type_, _)| [RESTORABLE, RESTORED].contains(type_))
+    condition
+        .reason
+        .split_once('/')
+        .filter(|(type_, _)| [RESTORABLE, RESTORED, SITES_IN_SYNC].contains(type_))
 }
 
 /// What the status says of backups and of a restore.
@@ -78,6 +83,7 @@ pub(super) fn type_and_reason(condition: &Condition) -> Option<(&str, &str)> {
 pub(super) struct Findings {
     restorable: Option<Verdict>,
     restored: Option<Restored>,
+    in_sync: Option<Verdict>,
 }
 
 impl Findings {
@@ -93,7 +99,8 @@ impl Findings {
 
     pub fn conditions(&self) -> impl Iterator<Item = Condition> {
         let restored = self.restored.iter().map(|restored| restored.verdict.condition(RESTORED));
-        restored.chain(self.restorable.iter().map(|verdict| verdict.condition(RESTORABLE)))
+        let in_sync = self.in_sync.iter().map(|verdict| verdict.condition(SITES_IN_SYNC));
+        restored.chain(self.restorable.iter().map(|verdict| verdict.condition(RESTORABLE))).chain(in_sync)
     }
 }
 
@@ -104,6 +111,7 @@ pub(super) struct Backups {
     restoring: Option<Restoring>,
     attendant: Option<Attendant>,
     restorable: Restorable,
+    in_sync: InSync,
     /// Since when masters have failed to load the data that `kv-backup` has for them.
     failing_since: Option<Instant>,
 }
@@ -111,7 +119,7 @@ pub(super) struct Backups {
 impl Backups {
     /// `before` is the status that the last engine of this cluster left, if there was one.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
-        Self { restorable: Restorable::of(before), ..Self::default() }
+        Self { restorable: Restorable::of(before), in_sync: InSync::of(before), ..Self::default() }
     }
 
     /// Until when the store has all writes; `None` unless the stream is archived.
@@ -174,6 +182,11 @@ impl<P: Provider + 'static> Engine<P> {
         self.backups.restoring.as_ref().is_some_and(|restoring| restoring.under_way().is_some())
     }
 
+    /// Whether the spec has `spec.sites`.
+    pub(super) const fn has_sites(&self) -> bool {
+        self.backups.asked.sites.is_some()
+    }
+
     /// The login of the masters at `kv-backup`, without the user, while a restore is under way.
     pub(super) fn restore_login(&self) -> Option<Login> {
         let restoring = self.backups.restoring.as_ref().filter(|_| self.is_restoring())?;
@@ -192,6 +205,14 @@ impl<P: Provider + 'static> Engine<P> {
             Some(stream) => {
                 let (verdict, events) = self.backups.restorable.look(&heard, stream);
                 findings.restorable = Some(verdict);
+                self.tell(events);
+            }
+        }
+        match self.backups.asked.sites.as_ref().filter(|_| is_awake) {
+            None => self.backups.in_sync = InSync::default(),
+            Some(sites) => {
+                let (verdict, events) = self.backups.in_sync.look(&heard, sites);
+                findings.in_sync = Some(verdict);
                 self.tell(events);
             }
         }
@@ -229,7 +250,7 @@ impl<P: Provider + 'static> Engine<P> {
         let restore =
             self.backups.restoring.as_ref().and_then(|restoring| restoring.order(&control_password));
         let backup = self.backups.asked.backup.clone().filter(|_| restore.is_none());
-        if !is_awake || (backup.is_none() && restore.is_none()) {
+        if !is_awake || (backup.is_none() && restore.is_none() && !self.has_sites()) {
             self.backups.attendant = None;
             return Heard::Nothing;
         }

@@ -9,6 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_core::backup::orders::Report;
 use kv_core::plan::Presence;
+use kv_core::sites::SiteReport;
 
 use super::deployed::{self, Program};
 use super::stores::Objects;
@@ -61,6 +62,14 @@ pub(crate) struct BackupState {
     pub report: Option<(Arc<Report>, Instant)>,
     /// Why there is no newer one.
     pub silence: Option<String>,
+}
+
+/// What the link of a cluster with `spec.sites` has said.
+#[derive(Clone, Debug)]
+pub(crate) struct SiteState {
+    /// The last report, and when it came.
+    pub report: Option<(SiteReport, Instant)>,
+    pub answers: bool,
 }
 
 impl BackupState {
@@ -118,6 +127,14 @@ impl KubernetesProvider {
             report: backups.report.clone(),
             silence: backups.silence.clone(),
         })
+    }
+
+    /// `None` without `spec.sites`, and while the cluster is hibernated.
+    pub(crate) fn site_state(&self) -> Option<SiteState> {
+        self.backup_work()?.peer?;
+        let backups = lock(&self.backups);
+        let report = backups.report.as_ref().and_then(|(report, came)| Some((report.sites.clone()?, *came)));
+        Some(SiteState { answers: report.is_some() && backups.silence.is_none(), report })
     }
 
     /// Replaces the names of the backups that users have asked for.

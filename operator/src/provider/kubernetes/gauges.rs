@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use kv_core::sites::SiteRole;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge;
 use prometheus_client::registry::Registry;
 
-use super::backup::BackupState;
+use super::backup::{BackupState, SiteState};
 use super::stores::Key;
 use crate::crd::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
 
@@ -39,11 +40,18 @@ const GOOD_DRILL: Gauge =
     ("kv_backup_drill_passed_timestamp_seconds", "When the last drill began that passed");
 const NEXT_DRILL: Gauge = ("kv_backup_drill_due_timestamp_seconds", "When the next drill is due, or was");
 
-/// Adds the gauges of these clusters and of their backups to a page of metrics.
+const LINK_UP: Gauge = ("kv_site_link_up", "Whether the link to the other site answers the operator");
+const PRIMARY: Gauge = ("kv_site_primary", "Whether this site takes writes");
+const SITE_EPOCH: Gauge = ("kv_site_epoch", "The site epoch, which each promotion raises");
+const SITE_LAG: Gauge = ("kv_site_lag_seconds", "Seconds of writes that the standby may lack");
+const SLOTS_TO_COPY: Gauge = ("kv_site_slots_to_copy", "Slots that the standby has yet to copy");
+
+/// Adds the gauges of these clusters, their backups and their sites to a page of metrics.
 pub(super) fn register<'a>(
     registry: &mut Registry,
     clusters: impl IntoIterator<Item = &'a KvCluster>,
     backups: &[(Key, BackupState)],
+    sites: &[(Key, SiteState)],
 ) {
     let mut families: BTreeMap<Gauge, Family<Vec<Label>, gauge::Gauge>> = BTreeMap::new();
     for KvCluster { metadata, status, .. } in clusters {
@@ -57,9 +65,12 @@ pub(super) fn register<'a>(
             families.entry(gauge).or_default().get_or_create(&labels).set(value);
         }
     }
-    for ((namespace, name), state) in backups {
+    let backups = backups.iter().map(|(key, state)| (key, backup_samples(state)));
+    for ((namespace, name), samples) in
+        backups.chain(sites.iter().map(|(key, state)| (key, site_samples(state))))
+    {
         let labels = vec![("namespace", namespace.clone()), ("kvcluster", name.clone())];
-        for (gauge, value) in backup_samples(state) {
+        for (gauge, value) in samples {
             families
                 .entry(gauge)
                 .or_default()
@@ -123,6 +134,19 @@ fn backup_samples(state: &BackupState) -> Vec<(Gauge, u64)> {
     samples
 }
 
+/// The values of one site. While its link is silent they are those of the last report, and the lag grows.
+fn site_samples(state: &SiteState) -> Vec<(Gauge, u64)> {
+    let mut samples = vec![(LINK_UP, u64::from(state.answers))];
+    let Some((report, came)) = &state.report else { return samples };
+    if let Some(stage) = &report.stage {
+        samples.extend([(PRIMARY, u64::from(stage.role == SiteRole::Primary)), (SITE_EPOCH, stage.epoch)]);
+    }
+    let silence = if state.answers { 0 } else { came.elapsed().as_secs() };
+    samples.extend(report.lag_ms.map(|ms| (SITE_LAG, ms.div_ceil(1000).saturating_add(silence))));
+    samples.push((SLOTS_TO_COPY, report.slots_to_copy as u64));
+    samples
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -133,6 +157,17 @@ mod tests {
 
     use super::*;
     use crate::testing;
+
+    #[test]
+    fn the_lag_of_a_silent_link_grows() {
+        let report = json!({ "stage": { "epoch": 3, "role": "Primary" }, "lagMs": 200 });
+        let report =
+            Some((serde_json::from_value(report).unwrap(), Instant::now() - Duration::from_secs(10)));
+        let samples =
+            |answers| BTreeMap::from_iter(site_samples(&SiteState { report: report.clone(), answers }));
+        assert_eq!([LINK_UP, PRIMARY, SITE_EPOCH, SITE_LAG].map(|one| samples(true)[&one]), [1, 1, 3, 1]);
+        assert!(samples(false)[&LINK_UP] == 0 && samples(false)[&SITE_LAG] >= 11);
+    }
 
     #[test]
     fn the_lag_of_a_silent_kv_backup_grows_and_its_times_stay() {

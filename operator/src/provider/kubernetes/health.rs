@@ -16,7 +16,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
-use super::backup::BackupState;
+use super::backup::{BackupState, SiteState};
 use super::stores::Key;
 use super::{gauges, lock};
 use crate::crd::{KvCluster, ReceiptKind};
@@ -28,6 +28,7 @@ pub struct Metrics {
     clusters: Gauge,
     objects: Mutex<Option<Store<KvCluster>>>,
     backups: Mutex<Vec<(Key, BackupState)>>,
+    sites: Mutex<Vec<(Key, SiteState)>>,
     writes: Family<Kind, Counter>,
     changes: Family<Kind, Histogram>,
 }
@@ -64,6 +65,7 @@ impl Default for Metrics {
             clusters: Gauge::default(),
             objects: Mutex::default(),
             backups: Mutex::default(),
+            sites: Mutex::default(),
             writes: Family::default(),
             changes,
         }
@@ -82,6 +84,7 @@ impl Metrics {
         self.clusters.set(0);
         *lock(&self.objects) = None;
         lock(&self.backups).clear();
+        lock(&self.sites).clear();
     }
 
     /// Sets the number of clusters that have an engine.
@@ -97,6 +100,11 @@ impl Metrics {
     /// Shows the backups of these clusters, in place of the former ones.
     pub(crate) fn show_backups(&self, backups: Vec<(Key, BackupState)>) {
         *lock(&self.backups) = backups;
+    }
+
+    /// The same for their sites.
+    pub(crate) fn show_sites(&self, sites: Vec<(Key, SiteState)>) {
+        *lock(&self.sites) = sites;
     }
 
     /// Counts a write of an object of this kind to the API server.
@@ -122,7 +130,12 @@ impl Metrics {
             self.changes.clone(),
         );
         let objects = lock(&self.objects).as_ref().map(Store::state).unwrap_or_default();
-        gauges::register(&mut registry, objects.iter().map(AsRef::as_ref), &lock(&self.backups));
+        gauges::register(
+            &mut registry,
+            objects.iter().map(AsRef::as_ref),
+            &lock(&self.backups),
+            &lock(&self.sites),
+        );
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _ = prometheus_text::encode(&mut text, &registry);

@@ -117,7 +117,7 @@ impl BackupProgram {
 
 impl Program for BackupProgram {
     const FILE: &'static str = PROGRAM;
-    const REMEDY: &'static str = "do without spec.backup and spec.restore";
+    const REMEDY: &'static str = "do without spec.backup, spec.restore and spec.sites";
     const EVENTS: [&'static str; 3] =
         ["BackupProgramStarted", "BackupProgramExited", "BackupProgramNotStarted"];
 

@@ -232,7 +232,11 @@ impl Server {
         if slots.is_empty() || (given.is_none() && !config.slots.is_superset(&slots)) {
             return Err(CommandError::text("ERR these slots are not this shard's to give"));
         }
-        if given.is_some() { self.check_regrouped() } else { self.check_groups_agreed() }?;
+        if given.is_some() {
+            self.check_regrouped()
+        } else {
+            self.check_groups_agreed().and(self.check_site_exports())
+        }?;
         self.drop_exports("another one was asked for");
         let name = random_hex(&mut self.random);
         if given.is_none() {
@@ -258,9 +262,12 @@ impl Server {
     ) {
         self.log.record(); // changes are passed on as they are added to the stream
         self.reply(key).simple("OK");
-        let libraries = self.functions.texts();
+        let (libraries, site) = (self.functions.texts(), self.site_text());
         let Some(client) = self.clients.get_mut(key) else { return };
         client.kind = Kind::Export;
+        if let Some(record) = site {
+            encode(&mut client.output, &[b"PING", &record]);
+        }
         // A shard that an operator adds has no functions yet. Without an operator, users load them at each master.
         for text in libraries.into_iter().filter(|_| to.shard().is_some()) {
             encode(&mut client.output, &[b"FUNCTION", b"LOAD", &text]);
@@ -482,7 +489,7 @@ impl Server {
     }
 
     /// Ends all exports.
-    pub(super) fn drop_exports(&mut self, why: &str) {
+    pub(in crate::server) fn drop_exports(&mut self, why: &str) {
         while let Some(name) = self.shard.moves.exports.first().map(|export| export.name.clone()) {
             self.drop_export(&name, why);
         }

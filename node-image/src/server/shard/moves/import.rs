@@ -285,6 +285,7 @@ impl Server {
             if let Some(import) = self.import_mut(id) {
                 import.copied |= words.is(1, COPIED);
             }
+            self.inherit_site(words.at(1));
             return true;
         }
         if words.is(0, "select") {

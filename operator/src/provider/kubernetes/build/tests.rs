@@ -103,6 +103,28 @@ fn backups_change_nothing_about_nodes_and_proxies_and_their_pod_is_taken_for_nei
 }
 
 #[test]
+fn sites_add_only_the_link_and_a_switchover_changes_no_object() {
+    let of = |primary: &str| {
+        objects(&format!(
+            "{{shards: 1, sites: {{self: eu, primary: {primary}, peers: [{{name: us, address: 'us.example:6380', \
+             secretRef: {{name: us}}, caSecretRef: {{name: us-ca}}}}]}}}}"
+        ))
+    };
+    let (without, with) = (objects("{shards: 1}"), of("eu"));
+    assert_eq!(with.len(), without.len() + 2);
+    assert!(with.iter().all(|built| without.contains(built) != (built.name == "shop-backup")));
+    assert!(with == of("us, forceEpoch: 2"));
+    let pod = &with.last().unwrap().object["spec"]["template"];
+    let config = pod["metadata"]["annotations"][names::BACKUP_CONFIG].as_str().unwrap();
+    let peer = serde_json::from_str::<kv_core::backup::orders::Settings>(config).unwrap().peer.unwrap();
+    assert_eq!((peer.host.as_str(), peer.port), ("us.example", 6380));
+    let mounts = pod["spec"]["containers"][0]["volumeMounts"].as_array().unwrap();
+    for folder in [peer.secret_dir.as_path(), peer.ca_file.as_ref().unwrap().parent().unwrap()] {
+        assert!(mounts.iter().any(|mount| mount["mountPath"] == folder.to_str().unwrap()), "{folder:?}");
+    }
+}
+
+#[test]
 fn proxies_change_nothing_about_the_nodes_and_are_never_taken_for_them() {
     let (without, with) = (objects("{shards: 1}"), objects("{shards: 1, proxy: {}}"));
     let pod = |kind| &with.iter().find(|built| built.kind == kind).unwrap().object["spec"]["template"];

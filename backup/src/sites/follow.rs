@@ -1,0 +1,164 @@
+//! Follows one shard of the primary. Each run starts from what the masters of both sites say, so any failure just begins another.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kv_core::sites::{PIECE, SiteRole, Stage, Status};
+use kv_core::slot::SlotSet;
+use tokio::time::sleep;
+
+use super::own::OwnMaster;
+use super::peer::{IN_FLIGHT, PeerMaster};
+use super::route::{Parcel, Router};
+use super::{Link, Part};
+use crate::error::{Error, Result};
+
+/// The pause when the master has nothing more that is confirmed: after writes, and while there are none.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
+
+/// The pause after a failure.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// How long a run lasts. Only a new one notices that an idle standby has moved slots, or has lost positions in a failover.
+const RUN: Duration = Duration::from_secs(1);
+
+/// How long it lasts if the stream is not caught up with.
+const LONGEST_RUN: Duration = Duration::from_secs(10);
+
+/// The longest pause between copies that fail. Each costs the primary a snapshot.
+const LONGEST_REST: Duration = Duration::from_secs(30);
+
+pub(super) struct Follower {
+    pub link: Arc<Link>,
+    pub stage: Stage,
+    pub source: PeerMaster,
+    pub targets: BTreeMap<u16, OwnMaster>,
+    /// The state of the source with its last bytes. It saves the next run a round trip.
+    last: Option<Status>,
+    /// When the next copy may begin, and the pause if that fails, too.
+    next_copy: (Instant, Duration),
+}
+
+/// Follows a shard for ever.
+pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
+    let source = PeerMaster::new(Arc::clone(&link), shard);
+    let next_copy = (Instant::now(), RETRY);
+    let mut follower = Follower { link, stage, source, targets: BTreeMap::new(), last: None, next_copy };
+    loop {
+        let outcome = follower.run().await;
+        follower.link.note(Part::Stream(shard), outcome.as_ref().err());
+        if outcome.is_err() {
+            sleep(RETRY).await;
+        }
+    }
+}
+
+impl Follower {
+    /// Whether this is a master of the primary that is followed.
+    pub(super) fn is_source(&self, status: &Status) -> bool {
+        status.stage().is_some_and(|stage| {
+            (&stage.pair, stage.epoch) == (&self.stage.pair, self.stage.epoch)
+                && stage.role != SiteRole::Standby
+        })
+    }
+
+    async fn run(&mut self) -> Result<()> {
+        let source = match self.last.take() {
+            Some(status) => status,
+            None => self.source.status().await?,
+        };
+        let standby =
+            if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
+        // The rounds say why, if a user has to know.
+        if standby.is_empty() || standby.iter().any(|master| master.groups != source.groups) {
+            sleep(RETRY).await;
+            return Ok(());
+        }
+        let mut router = Router::new(self.stage.epoch, &source, &standby)?;
+        let is_caught_up = self.stream(&mut router, &source).await?;
+        if router.stale().is_empty() {
+            self.link.note(Part::Copy(source.shard), None);
+        } else if is_caught_up && self.next_copy.0 <= Instant::now() {
+            let link = Arc::clone(&self.link);
+            let Ok(_turn) = link.copies.try_acquire() else { return Ok(()) };
+            self.last = None;
+            let outcome = self.copy(router.stale(), router.next_offset().map(|_| router.routed())).await;
+            link.note(Part::Copy(source.shard), outcome.as_ref().err());
+            let rest = if outcome.is_ok() { RETRY } else { (self.next_copy.1 * 2).min(LONGEST_REST) };
+            self.next_copy = (Instant::now() + rest, rest);
+        }
+        Ok(())
+    }
+
+    /// The masters of the standby that have some of these slots. If one fails, all wait: the source would drop what that one lacks.
+    pub(super) async fn ask_targets(&mut self, slots: &SlotSet) -> Result<Vec<Status>> {
+        let (nodes, map) = (&self.link.nodes, self.link.nodes.map());
+        let configs =
+            map.iter().flat_map(|map| &map.shards).filter(|config| !config.slots.is_disjoint(slots));
+        let mut before = std::mem::take(&mut self.targets);
+        let mut master =
+            |shard| before.remove(&shard).unwrap_or_else(|| OwnMaster::new(Arc::clone(nodes), shard));
+        self.targets = configs.map(|config| (config.shard, master(config.shard))).collect();
+        let mut all: Vec<_> = join_all(self.targets.values_mut().map(OwnMaster::status))
+            .await
+            .into_iter()
+            .collect::<Result<_>>()?;
+        let follows = |stage: &Stage| stage.rank() == self.stage.rank();
+        all.retain(|master| master.stage().is_some_and(follows));
+        Ok(all)
+    }
+
+    /// Applies the stream for a while. Returns false if the source has changed, so that the router is of no more use.
+    async fn stream(&mut self, router: &mut Router, source: &Status) -> Result<bool> {
+        let (began, mut confirmed) = (Instant::now(), source.head.confirmed);
+        while let Some(offset) = router.next_offset() {
+            let count = usize::try_from(confirmed.saturating_sub(offset))
+                .map_or(IN_FLIGHT, |bytes| bytes / PIECE + 1);
+            let pieces = self
+                .source
+                .read((&source.head.replid, offset), router.routed(), count.min(IN_FLIGHT))
+                .await?;
+            let mut length = 0;
+            for (status, bytes) in pieces {
+                if !self.is_source(&status) || !router.fits(&status) {
+                    sleep(PAUSES.0).await;
+                    self.last = None;
+                    return Ok(false);
+                }
+                (confirmed, length) = (status.head.confirmed, bytes.len());
+                self.last = None;
+                self.deliver(router.take(&bytes)).await?;
+                self.last = Some(status);
+            }
+            self.link.note(Part::Stream(source.shard), None);
+            let is_at_end = length < PIECE;
+            if is_at_end {
+                sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
+            }
+            // A new router would read a long command from its beginning again.
+            let is_between = router.next_offset() < Some(router.routed() + PIECE as u64);
+            let may_copy = !router.stale().is_empty() && self.next_copy.0 <= Instant::now();
+            if is_between
+                && ((is_at_end && (may_copy || began.elapsed() >= RUN)) || began.elapsed() >= LONGEST_RUN)
+            {
+                return Ok(true);
+            }
+        }
+        self.last = None;
+        sleep(PAUSES.1).await;
+        Ok(true)
+    }
+
+    async fn deliver(&mut self, parcels: Vec<Parcel>) -> Result<()> {
+        let parcels = &parcels;
+        let deliveries = self.targets.iter_mut().map(|(shard, master)| async move {
+            for parcel in parcels.iter().filter(|parcel| parcel.shard == *shard) {
+                master.apply(&parcel.batch, &parcel.commands).await?;
+            }
+            Ok::<(), Error>(())
+        });
+        join_all(deliveries).await.into_iter().collect()
+    }
+}

@@ -1,0 +1,323 @@
+//! The link of `spec.sites`. Several times a second it asks the masters of both sites, and tells its own what [`kv_core::sites`] decides.
+//! At a standby it also runs a follower for each shard of the primary.
+//!
+//! The link keeps nothing that matters: the shards have the positions, and refuse what does not continue them.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `peer`, `own` | requests to the masters of the other site, and of this one |
+//! | `follow`, `route` | a shard's stream becomes batches for the own shards |
+//! | `copy` | slots that no stream continues are copied from a snapshot |
+//! | `lag` | how old the standby's data is |
+
+mod copy;
+mod follow;
+mod lag;
+mod own;
+mod peer;
+mod route;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kv_core::backup::orders::Problem;
+use kv_core::sites::{
+    Discarded, PeerSettings, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_whole,
+    stage_of, synced_ms,
+};
+use kv_core::slot::SlotSet;
+use kv_core::users::Table;
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use self::lag::Lag;
+use self::own::OwnMaster;
+use self::peer::{Peer, PeerMaster};
+use crate::error::{Error, Result};
+use crate::nodes::Nodes;
+use crate::state::{State, lock};
+
+/// The pause between two rounds.
+const PERIOD: Duration = Duration::from_millis(150);
+
+/// The same during a switchover, for which clients wait.
+const SOON: Duration = Duration::from_millis(10);
+
+/// For how long a switchover is hurried. One that takes longer waits for a site that is away.
+const HURRY: Duration = Duration::from_secs(10);
+
+/// How often the shards of a standby note how recent their data is.
+const NOTE: Duration = Duration::from_secs(1);
+
+/// For how long something must fail before that is reported. A failover or a step of the other link takes less.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// How many shards are copied at a time. Each needs room for its data in the scratch folder.
+const COPIES: usize = 3;
+
+/// What the round and the followers share.
+struct Link {
+    state: Arc<State>,
+    nodes: Arc<Nodes>,
+    peer: Peer,
+    copies: Semaphore,
+    copied_slots: AtomicU64,
+    /// What fails, by the part of the work, and since when.
+    problems: Mutex<BTreeMap<Part, (Problem, Instant)>>,
+}
+
+/// The parts of the work. The problem of the first one is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Sites,
+    Peer,
+    Own,
+    Copy(u16),
+    Stream(u16),
+    Orders,
+    Extras,
+}
+
+impl Link {
+    /// Takes in how a part of the work has ended. A problem keeps its first words while it has the same reason, so the status stays quiet.
+    fn note(&self, part: Part, failure: Option<&Error>) {
+        let mut problems = lock(&self.problems);
+        let Some(problem) = failure.map(Error::problem) else { return drop(problems.remove(&part)) };
+        let since = match problems.get(&part) {
+            Some((known, _)) if known.reason == problem.reason => return,
+            known => known.map_or_else(Instant::now, |(_, since)| *since),
+        };
+        tracing::info!("sites: {}", problem.message);
+        problems.insert(part, (problem, since));
+    }
+
+    fn problem(&self) -> Option<Problem> {
+        lock(&self.problems)
+            .values()
+            .find(|(_, since)| since.elapsed() >= GRACE)
+            .map(|(problem, _)| problem.clone())
+    }
+}
+
+/// What the rounds remember.
+struct Rounds {
+    link: Arc<Link>,
+    own: BTreeMap<u16, OwnMaster>,
+    peer: BTreeMap<u16, PeerMaster>,
+    tasks: JoinSet<()>,
+    /// The follower of each shard of the primary, by site epoch and shard.
+    followers: BTreeMap<(u64, u16), AbortHandle>,
+    lag: Lag,
+    noted: Instant,
+    /// Since when a switchover is under way.
+    switching: Option<Instant>,
+    /// The digest of the other site's users when they were last taken over.
+    users_digest: Option<String>,
+}
+
+/// Runs the link for ever.
+pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: PeerSettings) {
+    let (peer, copies) = (Peer::new(settings), Semaphore::new(COPIES));
+    let link =
+        Arc::new(Link { state, nodes, peer, copies, copied_slots: 0.into(), problems: Mutex::default() });
+    let mut rounds = Rounds {
+        link: Arc::clone(&link),
+        own: BTreeMap::new(),
+        peer: BTreeMap::new(),
+        tasks: JoinSet::new(),
+        followers: BTreeMap::new(),
+        lag: Lag::default(),
+        noted: Instant::now(),
+        switching: None,
+        users_digest: None,
+    };
+    let work = async {
+        loop {
+            rounds.round().await;
+            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < HURRY) { SOON } else { PERIOD })
+                .await;
+        }
+    };
+    tokio::join!(work, link.peer.follow_masters());
+}
+
+/// The answers, and the first failure if they lack slots.
+fn gather(answers: Vec<Result<Status>>, none: impl FnOnce() -> Error) -> (Vec<Status>, Option<Error>) {
+    let (mut all, mut failure) = (Vec::new(), None);
+    for answer in answers {
+        match answer {
+            Ok(status) => all.push(status),
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    let failure = (!is_whole(&all)).then(|| failure.unwrap_or_else(none));
+    (all, failure)
+}
+
+impl Rounds {
+    async fn round(&mut self) {
+        let (link, asked) = (Arc::clone(&self.link), Instant::now());
+        // The own masters come second, so that they are judged by all that has arrived meanwhile.
+        let peer = self.ask_peer().await;
+        let own = self.ask_own().await;
+        let name = &link.peer.settings.name;
+        link.note(Part::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
+
+        let mut orders: BTreeMap<_, _> = decide(&own, &peer, name).into_iter().collect();
+        let due = self.own.iter_mut().filter_map(|(shard, master)| Some((master, orders.remove(shard)?)));
+        let entered = join_all(due.map(async |(master, order)| master.enter(&order).await)).await;
+        let is_demoted =
+            |site: &[Status]| site.iter().filter_map(Status::stage).any(|one| one.role == SiteRole::Demoted);
+        let is_switching = !entered.is_empty() || is_demoted(&own) || is_demoted(&peer);
+        self.switching = is_switching.then(|| self.switching.unwrap_or(asked));
+        link.note(Part::Orders, entered.into_iter().find_map(Result::err).as_ref());
+
+        // While a promotion spreads, the shards that it has not reached may still need their copies.
+        let followed = own.iter().filter_map(Status::stage).filter(|stage| stage.role == SiteRole::Standby);
+        let followed = followed.max_by_key(|stage| stage.epoch);
+        self.keep_followers(followed);
+        let is_source = |stage: &&Stage| {
+            let theirs = stage_of(&peer).filter(|theirs| theirs.role != SiteRole::Standby);
+            theirs.is_some_and(|theirs| (&theirs.pair, theirs.epoch) == (&stage.pair, stage.epoch))
+                && check_peer(&own, &peer, name).is_ok()
+        };
+        let mut outcome = Ok(());
+        if let Some(stage) = followed.filter(is_source) {
+            self.lag.sample(&peer, asked);
+            self.lag.compare(&own);
+            outcome = self.take_extras(stage.epoch, &own, &peer).await;
+        }
+        link.note(Part::Extras, outcome.err().as_ref());
+        self.report(&own, &peer);
+    }
+
+    async fn ask_peer(&mut self) -> Vec<Status> {
+        let (link, shards) = (&self.link, self.link.peer.shards());
+        self.peer.retain(|shard, _| shards.contains(shard));
+        for shard in shards {
+            self.peer.entry(shard).or_insert_with(|| PeerMaster::new(Arc::clone(link), shard));
+        }
+        let answers = join_all(self.peer.values_mut().map(PeerMaster::status)).await;
+        let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
+        link.note(Part::Peer, failure.map(|failure| link.peer.failure().unwrap_or(failure)).as_ref());
+        all
+    }
+
+    async fn ask_own(&mut self) -> Vec<Status> {
+        let (link, shards) = (&self.link, self.link.nodes.shards());
+        self.own.retain(|shard, _| shards.contains(shard));
+        for shard in shards {
+            self.own.entry(shard).or_insert_with(|| OwnMaster::new(Arc::clone(&link.nodes), shard));
+        }
+        let answers = join_all(self.own.values_mut().map(OwnMaster::status)).await;
+        let none = || Error::Node {
+            node: "this site".to_owned(),
+            why: "its masters do not serve all slots".to_owned(),
+        };
+        let (all, failure) = gather(answers, none);
+        link.note(Part::Own, failure.as_ref());
+        all
+    }
+
+    /// Has one follower run for each shard of the primary of this stage, and no other.
+    fn keep_followers(&mut self, stage: Option<&Stage>) {
+        let shards = self.link.peer.shards();
+        let is_wanted = |(epoch, shard): (u64, u16)| {
+            stage.is_some_and(|one| one.epoch == epoch) && shards.contains(&shard)
+        };
+        for ((_, shard), follower) in self.followers.extract_if(.., |key, _| !is_wanted(*key)) {
+            follower.abort();
+            lock(&self.link.problems)
+                .retain(|part, _| ![Part::Copy(shard), Part::Stream(shard)].contains(part));
+        }
+        while self.tasks.try_join_next().is_some() {}
+        self.followers.retain(|_, follower| !follower.is_finished());
+        let Some(stage) = stage else { return };
+        for shard in shards {
+            let start = || self.tasks.spawn(follow::keep(Arc::clone(&self.link), stage.clone(), shard));
+            self.followers.entry((stage.epoch, shard)).or_insert_with(start);
+        }
+    }
+
+    /// Brings the shards of a standby what no stream brings: the libraries, the users, and how recent their data is.
+    async fn take_extras(&mut self, epoch: u64, own: &[Status], peer: &[Status]) -> Result<()> {
+        let Some(first) = peer.iter().find(|master| !master.slots.is_empty()) else { return Ok(()) };
+        let Some(source) = self.peer.get_mut(&first.shard) else { return Ok(()) };
+        let is_standby =
+            |one: &&Status| one.stage().is_some_and(|stage| stage.rank() == (epoch, SiteRole::Standby));
+        let standby: BTreeMap<_, _> = own.iter().filter(is_standby).map(|one| (one.shard, one)).collect();
+        let mut masters: Vec<_> =
+            self.own.iter_mut().filter_map(|(shard, master)| Some((*standby.get(shard)?, master))).collect();
+
+        let is_due = self.noted.elapsed() >= NOTE || synced_ms(own).is_none();
+        if let Some(time_ms) = self.lag.take_news(is_due) {
+            self.noted = Instant::now();
+            // One that fails gets the next.
+            join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
+        }
+        if masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
+            let payload = source.libraries().await?;
+            for (_, master) in
+                masters.iter_mut().filter(|(status, _)| status.libraries_digest != first.libraries_digest)
+            {
+                master.replace_libraries(epoch, &payload).await?;
+            }
+        }
+        if self.users_digest.as_ref() != Some(&first.users_digest) && is_whole(own) {
+            let users: Table = source.users().await?;
+            for (_, master) in &mut masters {
+                master.merge_users(&users).await?;
+            }
+            self.users_digest = Some(first.users_digest.clone());
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, own: &[Status], peer: &[Status]) {
+        let mut facts = self.link.state.facts();
+        let before = facts.report.sites.take().unwrap_or_default();
+        let stage = if own.is_empty() { before.stage.clone() } else { stage_of(own).cloned() };
+        let rank = |stage: &Option<Stage>| stage.as_ref().map(Stage::rank);
+        if rank(&stage) != rank(&before.stage) {
+            self.lag = Lag::default();
+            stage.iter().for_each(|stage| {
+                tracing::info!("sites: epoch {}, this site is {:?}", stage.epoch, stage.role)
+            });
+        }
+        let is_standby = stage.as_ref().is_some_and(|stage| stage.role == SiteRole::Standby);
+        let (standby, primary) = if is_standby { (own, peer) } else { (peer, own) };
+        let follows =
+            stage.as_ref().is_some_and(|stage| standby.iter().any(|one| one.is(SiteRole::Standby, stage)));
+        if follows && is_whole(standby) {
+            self.lag.hear(synced_ms(standby), primary.iter().map(|master| master.now_ms).max());
+        }
+        let lacks = |master: &Status| {
+            let places =
+                master.record.as_ref().map(|record| record.places.slots().without(&record.places.partial()));
+            master.slots.clone().without(&places.unwrap_or_else(SlotSet::default)).len()
+        };
+        let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());
+        facts.report.sites = Some(SiteReport {
+            stage,
+            lag_ms: self.lag.lag_ms(),
+            slots_to_copy: standby.iter().map(lacks).sum(),
+            copied_slots: self.link.copied_slots.load(Ordering::Relaxed),
+            primary_at_peer,
+            discarded: if is_whole(own) { discarded(own) } else { before.discarded },
+            problem: self.link.problem(),
+        });
+    }
+}
+
+/// What all shards have given up, when the site last did. Nothing while some are yet to.
+fn discarded(own: &[Status]) -> Option<Discarded> {
+    let records = || own.iter().filter_map(|master| master.record.as_ref());
+    let last = records().filter_map(|record| record.discarded).max_by_key(|one| (one.epoch, one.time_ms))?;
+    let all = records().filter_map(|record| record.discarded).filter(|one| one.epoch == last.epoch);
+    let bytes = all.filter_map(|one| one.bytes).reduce(u64::saturating_add);
+    records().all(|record| record.stage.epoch >= last.epoch).then_some(Discarded { bytes, ..last })
+}

@@ -1,0 +1,87 @@
+//! Requests to the masters of this site.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kv_core::backup::orders::Problem;
+use kv_core::sites::{Batch, Order, Status};
+use kv_core::users::Table;
+use kv_wire::Command;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::error::{Error, Result};
+use crate::nodes::{Master, Nodes, TIMEOUT};
+
+/// For how long a batch is offered to a master that holds writes. A mark of a backup and the end of a move take less.
+const HELD: Duration = Duration::from_secs(1);
+
+/// A batch may take a second longer for so many bytes.
+const BYTES_PER_SECOND: usize = 4 << 20;
+
+pub(super) struct OwnMaster {
+    nodes: Arc<Nodes>,
+    master: Master,
+}
+
+pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+impl OwnMaster {
+    pub(super) fn new(nodes: Arc<Nodes>, shard: u16) -> Self {
+        Self { nodes, master: Master::new(shard) }
+    }
+
+    fn command(&self, word: &str) -> Command {
+        self.nodes.command_of("KV SITE", word, self.master.shard)
+    }
+
+    async fn tell(&mut self, command: &Command, limit: Duration) -> Result<()> {
+        self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await
+    }
+
+    pub(super) async fn status(&mut self) -> Result<Status> {
+        self.master.ask(&self.nodes, &self.command("STATUS")).await
+    }
+
+    pub(super) async fn enter(&mut self, order: &Order) -> Result<()> {
+        self.tell(self.command("ENTER").bytes(&json(order)), TIMEOUT).await
+    }
+
+    pub(super) async fn note_synced(&mut self, epoch: u64, time_ms: u64) -> Result<()> {
+        self.tell(self.command("SYNCED").arg(epoch).arg(time_ms), TIMEOUT).await
+    }
+
+    pub(super) async fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> Result<()> {
+        self.tell(self.command("LIBRARIES").arg(epoch).bytes(payload), TIMEOUT).await
+    }
+
+    /// Gives the master these users, except those of its own spec. The operator hands them to all nodes.
+    pub(super) async fn merge_users(&mut self, users: &Table) -> Result<()> {
+        let own: Table = self.master.ask(&self.nodes, &Command::new("KV USERS")).await?;
+        self.tell(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
+    }
+
+    /// After a failure the batch may have been applied all the same. The master's status tells.
+    pub(super) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
+        let (mut command, began) = (self.command("APPLY"), Instant::now());
+        command.bytes(&json(batch)).bytes(commands);
+        let limit = TIMEOUT + Duration::from_secs((commands.len() / BYTES_PER_SECOND) as u64);
+        loop {
+            match self.tell(&command, limit).await {
+                Err(Error::Node { why, .. }) if why.starts_with("TRYAGAIN") && began.elapsed() < HELD => {
+                    sleep(Duration::from_millis(10)).await;
+                }
+                Err(Error::Node { node, why }) if why.starts_with("OOM") => {
+                    let message = format!(
+                        "{node} has no memory for the data of the primary, and a standby evicts nothing; raise maxmemory or the limit of \
+                         memory, or add shards"
+                    );
+                    return Err(Error::Sites(Problem { reason: "NoRoomForData".to_owned(), message }));
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+}

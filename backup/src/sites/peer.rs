@@ -1,0 +1,333 @@
+//! Requests to the other site. One address leads to all its masters, and the nodes that it has named stand in for that address.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use kv_core::backup::orders::Problem;
+use kv_core::backup::stream::SnapshotStart;
+use kv_core::sites::{Masters, PIECE, PeerSettings, Status};
+use kv_core::slot::SlotSet;
+use kv_core::users::{DEFAULT, Table};
+use kv_tls::{Authorities, Purpose, Servers};
+use kv_wire::client::{self, Client, Options};
+use kv_wire::{Command, Reply};
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::Link;
+use super::own::json;
+use crate::error::{Error, Result};
+use crate::state::lock;
+
+/// The time for connecting, and for a short answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for pieces of a stream or a snapshot, on a slow line.
+const TRANSFER: Duration = Duration::from_secs(10);
+
+/// The longest answer, such as all libraries.
+const MOST_BYTES: usize = 64 << 20;
+
+/// How many pieces are asked for at once. So a round trip of 100 ms carries 20 MB a second for each shard.
+pub(super) const IN_FLIGHT: usize = 8;
+
+/// How often the masters are asked for, and how often at the most while one fails.
+const PERIODS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
+
+/// How many nodes are asked for the masters at a time.
+const ASKED: usize = 8;
+
+type Address = (String, u16);
+
+/// The other site.
+pub(super) struct Peer {
+    pub settings: PeerSettings,
+    masters: Mutex<Arc<Masters>>,
+    /// Why no node has named the masters at the last try.
+    failure: Mutex<Option<Problem>>,
+    doubt: Notify,
+}
+
+impl Peer {
+    pub(super) fn new(settings: PeerSettings) -> Self {
+        Self { settings, masters: Mutex::default(), failure: Mutex::default(), doubt: Notify::new() }
+    }
+
+    fn masters(&self) -> Arc<Masters> {
+        Arc::clone(&lock(&self.masters))
+    }
+
+    pub(super) fn shards(&self) -> BTreeSet<u16> {
+        self.masters().masters.keys().copied().collect()
+    }
+
+    pub(super) fn failure(&self) -> Option<Error> {
+        lock(&self.failure).clone().map(Error::Sites)
+    }
+
+    fn error(&self, reason: &str, words: impl Display) -> Error {
+        Error::Sites(Problem {
+            reason: reason.to_owned(),
+            message: format!("the site {} {words}", self.settings.name),
+        })
+    }
+
+    pub(super) fn unreachable(&self, why: impl Display) -> Error {
+        self.error("PeerUnreachable", format_args!("cannot be read: {why}"))
+    }
+
+    /// Says what a failure at this address means to the user.
+    fn explain(&self, (host, port): &Address, error: &client::Error) -> Error {
+        let refusal = if let client::Error::Refused(text) = error { text.as_str() } else { "" };
+        match refusal.split(' ').next().unwrap_or_default() {
+            "WRONGPASS" | "NOAUTH" => {
+                self.error("PeerRefusesLogin", "refuses the login; correct the Secret of spec.sites.peers")
+            }
+            "NOPERM" => self.error(
+                "PeerRefusesLogin",
+                "does not let the user of spec.sites.peers run SITESYNC; give it +sitesync",
+            ),
+            "NOSITES" => self.error("PeerHasNoSites", "has no spec.sites; add it there"),
+            _ if refusal.starts_with("ERR unknown command") => self
+                .error("PeerTooOld", "does not know SITESYNC; update its spec.image to a release with sites"),
+            _ if matches!(error, client::Error::Ended(_)) && self.settings.ca_file.is_none() => self
+                .unreachable(format_args!(
+                    "{host}:{port}: {error}; if it needs TLS, set caSecretRef in spec.sites.peers"
+                )),
+            _ => self.unreachable(format_args!(
+                "{host}:{port}: {}",
+                error.to_string().chars().take(300).collect::<String>()
+            )),
+        }
+    }
+
+    /// Whom to trust. Like the password, it is read for each connection.
+    fn tls(&self) -> Result<Option<(Arc<ClientConfig>, ServerName<'static>)>> {
+        let Some(path) = &self.settings.ca_file else { return Ok(None) };
+        let wrong = |why: &dyn Display| {
+            self.error(
+                "InvalidSecret",
+                format_args!("cannot be verified by ca.crt of the Secret in caSecretRef: {why}"),
+            )
+        };
+        let file = std::fs::read(path).map_err(|why| wrong(&why))?;
+        let trusted = Authorities::read(&file, Purpose::Servers).map_err(|why| wrong(&why))?;
+        let builder = ClientConfig::builder_with_provider(Arc::new(kv_tls::provider()))
+            .with_safe_default_protocol_versions();
+        let verifier = Arc::new(Servers::by_name(trusted));
+        let config =
+            builder.map_err(|why| wrong(&why))?.dangerous().with_custom_certificate_verifier(verifier);
+        let name = ServerName::try_from(self.settings.host.clone()).map_err(|why| wrong(&why))?;
+        Ok(Some((Arc::new(config.with_no_client_auth()), name)))
+    }
+
+    async fn connect(&self, address: &Address) -> Result<Client> {
+        let entry = |name: &str| std::fs::read(self.settings.secret_dir.join(name));
+        let lacks = |why| {
+            self.error(
+                "InvalidSecret",
+                format_args!("needs the entry password in the Secret of secretRef: {why}"),
+            )
+        };
+        let password = kv_tls::binary_password(&entry("password").map_err(lacks)?);
+        let user =
+            entry("username").and_then(|file| kv_tls::password(&file)).unwrap_or_else(|_| DEFAULT.to_owned());
+        let options = Options { tls: self.tls()?, timeout: TIMEOUT, most_bytes: MOST_BYTES };
+        let failed = |error| self.explain(address, &error);
+        let client = Client::connect((address.0.as_str(), address.1), options).await.map_err(failed)?;
+        client.log_in(&user, &password, TIMEOUT).await.map_err(failed)?;
+        Ok(client)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
+        // The error of the parser may repeat what it has read, such as users.
+        serde_json::from_slice(json).map_err(|_| self.unreachable("its answer is not understood"))
+    }
+
+    async fn ask_masters(&self, address: &Address, client: &Client) -> Result<()> {
+        let reply = client.call(&Command::new("SITESYNC MASTERS").finish(), TIMEOUT).await;
+        let masters: Masters =
+            self.parse(reply.map_err(|error| self.explain(address, &error))?.value().bytes())?;
+        if masters.masters.is_empty() {
+            return Err(self.unreachable("its node knows no master yet"));
+        }
+        *lock(&self.masters) = Arc::new(masters);
+        Ok(())
+    }
+
+    /// Asks the address of the spec, and then nodes that were named before. The failure is that of the address.
+    async fn search(&self) -> Result<(Address, Client)> {
+        let ask = async |address: Address| {
+            let client = self.connect(&address).await?;
+            self.ask_masters(&address, &client).await.map(|()| (address, client))
+        };
+        let failure = match ask((self.settings.host.clone(), self.settings.port)).await {
+            Ok(found) => return Ok(found),
+            Err(failure) => failure,
+        };
+        let known = self.masters();
+        let mut others: Vec<_> = known.masters.values().chain(&known.others).cloned().collect();
+        fastrand::shuffle(&mut others);
+        others.truncate(ASKED);
+        let mut answers = FuturesUnordered::new();
+        others.into_iter().for_each(|address| answers.push(ask(address)));
+        while let Some(answer) = answers.next().await {
+            if answer.is_ok() {
+                return answer;
+            }
+        }
+        Err(failure)
+    }
+
+    /// Keeps the masters up to date, for ever.
+    pub(super) async fn follow_masters(&self) {
+        let mut line: Option<(Address, Client)> = None;
+        loop {
+            let is_known = match &line {
+                Some((address, client)) => self.ask_masters(address, client).await.is_ok(),
+                None => false,
+            };
+            if !is_known {
+                let found = self.search().await;
+                *lock(&self.failure) = found.as_ref().err().map(Error::problem);
+                line = found.ok();
+            }
+            sleep(PERIODS.1).await;
+            // The node that was asked may be cut off from its cluster, and know only old masters.
+            if timeout(PERIODS.0, self.doubt.notified()).await.is_ok() && fastrand::u8(..8) == 0 {
+                line = None;
+            }
+        }
+    }
+}
+
+/// A connection to whichever node leads a shard of the other site.
+pub(super) struct PeerMaster {
+    link: Arc<Link>,
+    shard: u16,
+    line: Option<(Address, Client)>,
+}
+
+impl PeerMaster {
+    pub(super) fn new(link: Arc<Link>, shard: u16) -> Self {
+        Self { link, shard, line: None }
+    }
+
+    fn command(&self, word: &str) -> Command {
+        let mut command = Command::new("SITESYNC");
+        command.arg(word).arg(&self.link.peer.masters().uid.0).arg(self.shard);
+        command
+    }
+
+    /// Sends commands without waiting in between. Returns the replies up to the first failure, and fails if there is none.
+    async fn call_all(&mut self, commands: &[Command], limit: Duration) -> Result<Vec<Reply>> {
+        let peer = &self.link.peer;
+        let address = peer.masters().masters.get(&self.shard).cloned();
+        let address =
+            address.ok_or_else(|| peer.unreachable(format_args!("shard {} has no address", self.shard)))?;
+        let client = match self.line.take() {
+            Some((known, client)) if known == address => client,
+            _ => peer.connect(&address).await.inspect_err(|_| peer.doubt.notify_one())?,
+        };
+        let requests: Vec<_> = commands.iter().map(Command::finish).collect();
+        let mut replies = Vec::new();
+        for answer in join_all(requests.iter().map(|request| client.call(request, limit))).await {
+            match answer {
+                Ok(reply) => replies.push(reply),
+                Err(error) if replies.is_empty() => {
+                    peer.doubt.notify_one();
+                    return Err(peer.explain(&address, &error));
+                }
+                Err(_) => break,
+            }
+        }
+        self.line = Some((address, client));
+        Ok(replies)
+    }
+
+    async fn call(&mut self, command: Command, limit: Duration) -> Result<Vec<u8>> {
+        let replies = self.call_all(&[command], limit).await?;
+        Ok(replies.first().map(|reply| reply.value().bytes().to_vec()).unwrap_or_default())
+    }
+
+    async fn ask<T: DeserializeOwned>(&mut self, command: Command, limit: Duration) -> Result<T> {
+        let json = self.call(command, limit).await?;
+        self.link.peer.parse(&json)
+    }
+
+    pub(super) async fn status(&mut self) -> Result<Status> {
+        self.ask(self.command("STATUS"), TIMEOUT).await
+    }
+
+    pub(super) async fn libraries(&mut self) -> Result<Vec<u8>> {
+        self.call(self.command("LIBRARIES"), TRANSFER).await
+    }
+
+    pub(super) async fn users(&mut self) -> Result<Table> {
+        self.ask(self.command("USERS"), TRANSFER).await
+    }
+
+    /// Up to `count` pieces of the stream that follow each other, each with the state of the master. It keeps its stream from `kept` on.
+    pub(super) async fn read(
+        &mut self,
+        (replid, offset): (&str, u64),
+        kept: u64,
+        count: usize,
+    ) -> Result<Vec<(Status, Vec<u8>)>> {
+        let read = |index: usize| {
+            let mut command = self.command("READ");
+            command.arg(replid).arg(offset + (index * PIECE) as u64).arg(kept);
+            command
+        };
+        let (commands, mut pieces) = ((0..count).map(read).collect::<Vec<_>>(), Vec::new());
+        for reply in self.call_all(&commands, if count > 1 { TRANSFER } else { TRANSFER / 2 }).await? {
+            let (peer, value) = (&self.link.peer, reply.value());
+            let bytes =
+                zstd::bulk::decompress(value.at(1).bytes(), PIECE).map_err(|why| peer.unreachable(why))?;
+            let is_last = bytes.len() < PIECE;
+            pieces.push((peer.parse(value.at(0).bytes())?, bytes));
+            if is_last {
+                break;
+            }
+        }
+        Ok(pieces)
+    }
+
+    pub(super) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {
+        let mut command = self.command("SNAPSHOT");
+        command.bytes(&json(slots));
+        self.ask(command, TIMEOUT).await
+    }
+
+    /// Whether a snapshot ends with its next bytes, and these bytes, still compressed.
+    pub(super) async fn next_of_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>)> {
+        let next = |_| {
+            let mut command = self.command("NEXT");
+            command.arg(id);
+            command
+        };
+        let (commands, mut bytes) = ((0..IN_FLIGHT).map(next).collect::<Vec<_>>(), Vec::new());
+        let replies = self.call_all(&commands, TRANSFER).await?;
+        for value in replies.iter().map(Reply::value) {
+            bytes.extend_from_slice(value.at(1).bytes());
+            if value.at(0).integer() == Some(1) {
+                return Ok((true, bytes));
+            }
+        }
+        match replies.len() {
+            IN_FLIGHT => Ok((false, bytes)),
+            _ => Err(self
+                .link
+                .peer
+                .unreachable(format_args!("the snapshot of shard {} has broken off", self.shard))),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+use std::collections::BTreeMap;
+
+use kv_core::backup::stream::Head;
+use kv_core::sites::{Places, Record};
+use kv_core::slot::{even_share, key_slot};
+
+use super::*;
+
+fn source(end: u64) -> Status {
+    let head = Head { replid: "a".to_owned(), end, confirmed: end, ..Head::default() };
+    Status {
+        slots: SlotSet::all(),
+        head,
+        record: Some(Record { life: 7, ..Record::default() }),
+        ..Status::default()
+    }
+}
+
+/// A shard of the standby that lists the commands that it gets, with their databases.
+struct Shard {
+    status: Status,
+    got: Vec<String>,
+}
+
+impl Shard {
+    fn new(index: u16, shards: u16, position: Position) -> Self {
+        let slots = even_share(index, shards);
+        let places: Places = [Place { slots: slots.clone(), position }].into_iter().collect();
+        let record = Some(Record { places, ..Record::default() });
+        Self { status: Status { shard: index, slots, record, ..Status::default() }, got: Vec::new() }
+    }
+
+    fn apply(&mut self, Parcel { batch, commands, .. }: &Parcel) {
+        let record = self.status.record.as_mut().unwrap();
+        record.check_batch(batch, &self.status.slots).unwrap();
+        record.places.set(&batch.slots, batch.to.clone());
+        let (mut rest, mut db) = (commands.as_slice(), "0".to_owned());
+        while !rest.is_empty() {
+            let value = kv_wire::Value::take(&mut rest).unwrap();
+            match value.items().iter().map(kv_wire::Value::text).collect::<Vec<_>>().as_slice() {
+                ["SELECT", chosen] => db = (*chosen).to_owned(),
+                words => self.got.push(format!("{db} {}", words.join(" "))),
+            }
+        }
+    }
+}
+
+fn stream(commands: &[impl AsRef<str>]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for command in commands {
+        encode(&mut bytes, &command.as_ref().split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    bytes
+}
+
+fn router(source: &Status, shards: &[Shard]) -> Router {
+    Router::new(0, source, &shards.iter().map(|shard| shard.status.clone()).collect::<Vec<_>>()).unwrap()
+}
+
+/// Routes commands to two shards. Returns what each has got, and the slots to copy.
+fn routed(commands: &[&str]) -> (Vec<Vec<String>>, SlotSet) {
+    let bytes = stream(commands);
+    let source = source(bytes.len() as u64);
+    let mut shards: Vec<_> = (0..2).map(|index| Shard::new(index, 2, source.position(0, 0))).collect();
+    let mut router = router(&source, &shards);
+    router.take(&bytes).iter().for_each(|parcel| shards[usize::from(parcel.shard)].apply(parcel));
+    (shards.into_iter().map(|shard| shard.got).collect(), router.stale().clone())
+}
+
+// The keys b and c are in the first half of the slots, a and d in the second.
+
+#[test]
+fn commands_with_keys_of_several_shards_are_split_or_end_their_slots() {
+    let (got, stale) = routed(&[
+        "MSET a 1 b 2",
+        "SELECT 3",
+        "DEL a b c",
+        "RENAME b c",
+        "RENAME a b",
+        "INCR a",
+        "INCR c",
+        "INCR d",
+    ]);
+    assert_eq!(got[0], ["0 MSET b 2", "3 DEL b", "3 DEL c", "3 RENAME b c", "3 INCR c"]);
+    assert_eq!(got[1], ["0 MSET a 1", "3 DEL a", "3 INCR d"]);
+    assert_eq!(stale, [key_slot(b"a"), key_slot(b"b")].into_iter().collect());
+}
+
+#[test]
+fn a_flush_or_an_unknown_command_ends_all_slots_before_its_transaction() {
+    for command in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "LATER a"] {
+        let (got, stale) = routed(&["INCR a", "PING", "MULTI", "INCR b", command, "EXEC", "INCR a"]);
+        assert_eq!((got, stale), (vec![vec![], vec!["0 INCR a".to_owned()]], SlotSet::all()), "{command}");
+    }
+}
+
+#[test]
+fn a_sort_by_patterns_needs_all_keys_on_one_shard() {
+    let (got, stale) = routed(&["SORT b STORE c", "SORT b BY weight:* STORE c"]);
+    assert_eq!((got[0].as_slice(), stale.len()), (&["0 SORT b STORE c".to_owned()][..], 2));
+}
+
+#[test]
+fn a_source_that_has_changed_is_not_followed_blindly() {
+    let before = source(100);
+    let shards = [Shard::new(0, 1, before.position(50, 0))];
+    let moved = Status { slots: even_share(0, 2), ..before.clone() };
+    assert!(router(&before, &shards).fits(&before) && !router(&before, &shards).fits(&moved));
+
+    let forked = |switch| Head {
+        replid: "b".to_owned(),
+        previous: Some(("a".to_owned(), switch)),
+        ..before.head.clone()
+    };
+    assert!(router(&Status { head: forked(50), ..before.clone() }, &shards).stale().is_empty());
+    assert_eq!(*router(&Status { head: forked(49), ..before.clone() }, &shards).stale(), SlotSet::all());
+
+    let emptied = Status { record: Some(Record { life: 8, ..Record::default() }), ..before };
+    assert_eq!(
+        Router::new(0, &emptied, &[shards[0].status.clone()]).err(),
+        Some(Hindrance::PrimaryLostData(0))
+    );
+}
+
+#[test]
+fn each_command_arrives_once_whatever_is_cut_lost_or_taken_back() {
+    for seed in 0..200 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (mut commands, mut wanted, mut db) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new(), 0);
+        for number in 0..100 {
+            let is_transaction = random.u8(..4) == 0;
+            commands.extend(is_transaction.then(|| "MULTI".to_owned()));
+            for _ in 0..if is_transaction { 3 } else { 1 } {
+                if random.u8(..5) == 0 {
+                    db = random.u8(..3);
+                    commands.push(format!("SELECT {db}"));
+                }
+                let key = format!("k{}", random.u8(..20));
+                let shard =
+                    (0..3).find(|index| even_share(*index, 3).contains(key_slot(key.as_bytes()))).unwrap();
+                commands.push(format!("RPUSH {key} {number}"));
+                wanted.entry(shard).or_default().push(format!("{db} RPUSH {key} {number}"));
+            }
+            commands.extend(is_transaction.then(|| "EXEC".to_owned()));
+        }
+        let bytes = stream(&commands);
+        let source = source(bytes.len() as u64);
+        let mut shards: Vec<_> = (0..3).map(|index| Shard::new(index, 3, source.position(0, 0))).collect();
+        let mut kept: Vec<_> = shards.iter().map(|shard| (shard.status.clone(), 0)).collect();
+        let mut router = self::router(&source, &shards);
+        while let Some(offset) =
+            router.next_offset().map(|offset| offset as usize).filter(|offset| *offset < bytes.len())
+        {
+            let mut has_failed = false;
+            for parcel in router.take(&bytes[offset..bytes.len().min(offset + random.usize(1..400))]) {
+                let index = usize::from(parcel.shard);
+                match random.u8(..20) {
+                    0 => has_failed = true,
+                    // A failover loses what the replica had not got.
+                    1 => {
+                        shards[index].status = kept[index].0.clone();
+                        shards[index].got.truncate(kept[index].1);
+                        has_failed = true;
+                    }
+                    choice => {
+                        shards[index].apply(&parcel);
+                        if choice < 12 {
+                            kept[index] = (shards[index].status.clone(), shards[index].got.len());
+                        }
+                    }
+                }
+            }
+            if has_failed {
+                router = self::router(&source, &shards);
+            }
+        }
+        for shard in &shards {
+            assert_eq!(shard.got, wanted.remove(&shard.status.shard).unwrap_or_default(), "seed {seed}");
+        }
+    }
+}

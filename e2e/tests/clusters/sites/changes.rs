@@ -1,0 +1,158 @@
+//! A standby follows through changes and faults of both sites.
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::ledger::Writers;
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_sites_change_their_shards_and_switch_over_meanwhile() -> Result<()> {
+    let size = |shards| Size { shards, nodes: 2 };
+    let mut sites =
+        pair([size(2), size(2)], Duration::from_millis(5), async |eu| eu.local.stock(true).await.map(drop))
+            .await?;
+    let (stock, writers) = (sites[EU].local.stock(false).await?, Writers::start(&proxies(&sites)));
+    for (shards, primary) in [([3, 2], EU), ([3, 4], EU), ([1, 3], US), ([3, 1], EU)] {
+        writers.write(100).await;
+        for site in [EU, US] {
+            let rebalance = json!({"stabilizationWindow": "0s"});
+            sites[site]
+                .change(|spec| (spec["shards"], spec["rebalance"]) = (json!(shards[site]), rebalance))
+                .await?;
+        }
+        switch(&mut sites, primary, EU).await?;
+        for site in [EU, US] {
+            settled(&sites[site].local, size(shards[site])).await?;
+        }
+    }
+    let writes = writers.stop().await;
+    assert_has(&equal(&sites).await, &writes);
+    assert_eq!(ledger::changes(&writes).len(), 2);
+    for site in &sites {
+        assert_eq!(site.local.stock(false).await?, stock);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outages_and_restarts_need_no_copy() -> Result<()> {
+    let size = Size { shards: 2, nodes: 2 };
+    let mut sites = pair([size, size], Duration::ZERO, async |_| Ok(())).await?;
+    let (copies, writers) = (sites[US].copies(), Writers::start(&proxies(&sites)));
+    for _ in 0..3 {
+        writers.write(200).await;
+        until("a link", async || {
+            sites[US]
+                .local
+                .backup_process()
+                .is_some_and(|(pid, _)| kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok())
+        })
+        .await;
+    }
+    sites[EU].line.cut(true);
+    sites[US].says("PeerUnreachable", "lags by more than").await?;
+    sites[EU].line.cut(false);
+    in_sync(&sites, EU, 1).await?;
+
+    // The positions come from the base of the append-only file, and from its commands.
+    for node in sites[US].local.view().await?.nodes().step_by(2) {
+        sites[US].local.run(&node.name, &["BGREWRITEAOF"]).await?;
+    }
+    writers.write(200).await;
+    sites[US].local.kill_all();
+    sites[US].local.kill_operator().await?;
+    writers.write(200).await;
+    sites[US].local.start_operator()?;
+    until("the standby", async || sites[US].refuses_writes().await).await;
+    settled(&sites[US].local, size).await?;
+
+    // A directive that needs a restart brings a rolling update.
+    for site in &mut sites {
+        let before = site.local.processes().await?;
+        site.change(|spec| spec["config"] = json!({"tcp-backlog": 512})).await?;
+        let is_new = |now: &[kv_e2e::cluster::local::Process]| {
+            now.len() == 4 && now.iter().all(|one| before.iter().all(|old| old.pid != one.pid))
+        };
+        until("new processes", async || site.local.processes().await.is_ok_and(|now| is_new(&now))).await;
+        settled(&site.local, size).await?;
+    }
+    let writes = writers.stop().await;
+    assert_has(&equal(&sites).await, &writes);
+    assert_eq!((sites[US].copies(), ledger::changes(&writes).len()), (copies, 0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_primary_removes_keys()
+-> Result<()> {
+    let large = "x".repeat(1 << 20);
+    let mut sites = pair([ONE, Size { shards: 3, nodes: 2 }], Duration::ZERO, async |eu| {
+        for part in 0..12 {
+            eu.run(&["SET", &format!("{{large}}{part}"), &large]).await;
+        }
+        Ok(())
+    })
+    .await?;
+    let [eu, us] = &mut sites;
+    let has = async |us: &Site, db, key: &str, value: Option<&str>| {
+        until(key, async || us.ask::<Option<String>>(db, &["GET", key]).await.unwrap().as_deref() == value)
+            .await;
+    };
+    assert_eq!(us.ask(0, &["DBSIZE"]).await, Ok(12));
+    eu.run(&["MSET", "a", "1", "b", "2", "c", "3", "{large}0", &large.repeat(3)]).await;
+    eu.run(&["RENAME", "a", "b"]).await;
+    has(us, 0, "b", Some("1")).await;
+    has(us, 0, "a", None).await;
+    has(us, 0, "{large}0", Some(&large.repeat(3))).await;
+    eu.run(&["SWAPDB", "0", "1"]).await;
+    has(us, 1, "c", Some("3")).await;
+    eu.run(&["FLUSHALL"]).await;
+    eu.run(&["SET", "brief", "1", "PX", "2000"]).await;
+    has(us, 0, "brief", Some("1")).await;
+    until("the flush", async || us.ask(1, &["DBSIZE"]).await == Ok(0)).await;
+
+    // The key's time passes at the standby, while the primary has taken it away.
+    eu.run(&["SET", "kept", "1", "PX", "3000"]).await;
+    has(us, 0, "kept", Some("1")).await;
+    eu.line.cut(true);
+    assert_eq!(eu.ask(0, &["PERSIST", "kept"]).await, Ok(1));
+    has(us, 0, "kept", None).await;
+    eu.line.cut(false);
+    has(us, 0, "kept", Some("1")).await;
+
+    us.change(|spec| spec["config"] = json!({"maxmemory": "4mb", "maxmemory-policy": "allkeys-lru"})).await?;
+    until("maxmemory", async || {
+        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+    })
+    .await;
+    for part in 0..12 {
+        eu.run(&["SET", &format!("{{kept}}{part}"), &large]).await;
+    }
+    us.says("NoRoomForData", "evicts nothing").await?;
+    us.change(|spec| spec["config"] = json!({})).await?;
+    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(13)).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
+    let sites = pair([ONE, ONE], Duration::ZERO, async |eu| {
+        Ok(eu.ask(0, &["MSET", "gone", "1", "kept", "1"]).await?)
+    })
+    .await?;
+    let ([eu, us], large) = (&sites, "x".repeat(1 << 20));
+    eu.line.cut(true);
+    eu.run(&["DEL", "gone"]).await;
+    for _ in 0..100 {
+        eu.run(&["SET", "large", &large]).await;
+    }
+    eu.line.cut(false);
+    until("the copy", async || {
+        assert_eq!(us.ask(0, &["GET", "kept"]).await, Ok(1));
+        us.copies() == 2
+    })
+    .await;
+    assert_eq!(us.ask(0, &["EXISTS", "gone", "large", "large"]).await, Ok(2));
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! Mistakes in `spec.sites`: the primary serves on, no data is lost, and the condition names the cause.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
+    let mut sites =
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "kept", "1"]).await?)).await?;
+    let [eu, us] = &mut sites;
+    let (right, own) = (us.cluster["spec"].clone(), us.line.address());
+    // A server without SITESYNC, as one of an older release is.
+    let old = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let old_address = old.local_addr()?.to_string();
+    tokio::spawn(async move {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        while let Ok((mut stream, _)) = old.accept().await {
+            for answer in
+                ["+OK\r\n", "-ERR unknown command 'SITESYNC', with args beginning with: 'MASTERS'\r\n"]
+            {
+                _ = stream.read(&mut [0; 1024]).await;
+                _ = stream.write_all(answer.as_bytes()).await;
+            }
+        }
+    });
+    let peer = |field: &str, value: Value| {
+        let mut spec = right.clone();
+        spec["sites"]["peers"][0][field] = value;
+        spec
+    };
+    let (mut same, mut groups) = (peer("name", json!("us")), right.clone());
+    same["sites"]["self"] = json!("eu");
+    same["sites"]["primary"] = json!("us");
+    groups["keyGroups"] = json!([{"prefix": "rq:"}]);
+    for (wrong, reason) in [
+        (peer("address", json!(own)), "PeerIsSelf"),
+        (peer("address", json!(old_address)), "PeerTooOld"),
+        (same, "SameName"),
+        (peer("address", json!(eu.proxy)), "PeerUnreachable"),
+        (groups, "KeyGroupsDiffer"),
+    ] {
+        us.change(|spec| *spec = wrong).await?;
+        us.says(reason, "").await?;
+        assert!(us.refuses_writes().await && !eu.refuses_writes().await, "{reason}");
+        assert_eq!(us.ask(0, &["GET", "kept"]).await, Ok(1), "{reason}");
+    }
+    let refused =
+        us.change(|spec| spec["sites"]["mode"] = json!("ActiveActive")).await.unwrap_err().to_string();
+    assert!(refused.contains("spec.sites.mode") && refused.contains("Standby"), "{refused}");
+    us.change(|spec| *spec = right.clone()).await?;
+    us.says("InSync", "").await?;
+
+    // The Secret is read for each connection.
+    std::fs::write(us.local.dir().join("secrets/peer/username"), "link")?;
+    eu.run(&["ACL", "SETUSER", "link", "on", ">other", "+sitesync"]).await;
+    eu.line.cut(true);
+    us.says("PeerUnreachable", "").await?;
+    eu.line.cut(false);
+    us.says("PeerRefusesLogin", "Secret").await?;
+    eu.run(&["ACL", "SETUSER", "link", ">any"]).await;
+    us.says("InSync", "").await?;
+
+    // Without the field a site is on its own, and with keys it does not become a standby again.
+    us.change(|spec| _ = spec.as_object_mut().unwrap().remove("sites")).await?;
+    eu.says("PeerHasNoSites", "").await?;
+    until("writes", async || us.ask::<()>(0, &["SET", "own", "1"]).await.is_ok()).await;
+    us.change(|spec| *spec = right.clone()).await?;
+    us.says("NotEmpty", "FLUSHALL").await?;
+    assert_eq!(us.ask(0, &["GET", "own"]).await, Ok(1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
+    let (size, lines) =
+        (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
+    let [mut eu, us] = [EU, US].map(|site| cluster(site, size, &lines[1 - site]));
+    eu["spec"].as_object_mut().unwrap().remove("storage");
+    let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, size, lines[EU].clone()).await?;
+    let mut us = Site::new(eu.local.beside(&with_secret(&us))?, us, size, lines[US].clone()).await?;
+    eu.run(&["MSET", "a", "1", "b", "2"]).await;
+    us.says("InSync", "").await?;
+    until("the keys", async || us.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+
+    eu.local.kill("eu-1-0").await?;
+    us.says("PrimaryLostData", "forceEpoch: 2").await?;
+    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
+        .await?;
+    until("the lost key", async || eu.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+    Ok(())
+}

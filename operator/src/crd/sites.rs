@@ -1,0 +1,212 @@
+//! `spec.sites`.
+
+use std::net::Ipv6Addr;
+
+use kv_core::sites::DIRECTIVES;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::SecretRef;
+use super::added::Added;
+use super::validate::Findings;
+
+/// The type of the condition that tells whether the standby has the primary's writes.
+pub(crate) const SITES_IN_SYNC: &str = "SitesInSync";
+
+const LONGEST_NAME: usize = 63;
+const NAME: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
+const MOST_EPOCHS: u64 = 1_000_000_000;
+
+const OTHER_NAME: &str = "must differ from spec.sites.self";
+const KNOWN_PRIMARY: &str = "must be spec.sites.self, or the name of the peer";
+
+/// The value of `spec.sites`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Sites {
+    #[serde(rename = "self")]
+    pub own: String,
+    #[serde(default)]
+    mode: Mode,
+    pub primary: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force_epoch: Option<u64>,
+    pub peers: Vec<SitePeer>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Mode {
+    #[default]
+    Standby,
+}
+
+/// The other site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SitePeer {
+    pub name: String,
+    address: String,
+    pub secret_ref: SecretRef,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret_ref: Option<SecretRef>,
+}
+
+impl SitePeer {
+    /// `None` if the address is not valid.
+    pub(crate) fn host_and_port(&self) -> Option<(String, u16)> {
+        let (host, port) = self.address.rsplit_once(':')?;
+        let is_name = |host: &&str| {
+            !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        };
+        let ipv6 = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'))
+            .filter(|host| host.parse::<Ipv6Addr>().is_ok());
+        Some((ipv6.or(Some(host).filter(is_name))?.to_owned(), port.parse().ok().filter(|port| *port > 0)?))
+    }
+
+    /// The names of its Secrets.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.secret_ref).chain(&self.ca_secret_ref).map(|secret| secret.name.as_str())
+    }
+}
+
+impl Sites {
+    /// What the nodes are told. These directives change while nodes run, so the pods are the same with and without sites.
+    pub(super) fn directives(&self) -> impl Iterator<Item = (String, String)> {
+        let values = [self.own.clone(), self.primary.clone(), self.force_epoch.unwrap_or(0).to_string()];
+        DIRECTIVES.into_iter().map(str::to_owned).zip(values)
+    }
+}
+
+impl Added for Sites {
+    const FIELD: &'static str = "spec.sites";
+
+    fn schema() -> Value {
+        let name = |description: &str| json!({ "description": description, "type": "string", "maxLength": LONGEST_NAME, "pattern": NAME });
+        let secret = |description: &str| {
+            let name = json!({ "description": "Name of the Secret.", "type": "string", "minLength": 1, "maxLength": 253 });
+            json!({ "description": description, "type": "object", "required": ["name"], "properties": { "name": name } })
+        };
+        let peer = json!({
+            "type": "object",
+            "required": ["name", "address", "secretRef"],
+            "properties": {
+                "name": name("Its spec.sites.self."),
+                "address": {
+                    "description": "HOST:PORT of any of its nodes, or of a Service in front of them; not of its proxies. The masters must \
+                        be reachable at the addresses that clients are told there.",
+                    "type": "string",
+                    "maxLength": 260,
+                    "pattern": r"^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$",
+                },
+                "secretRef": secret("A Secret in the same namespace with the `password` of a user of that site, and its `username` unless \
+                    it is the default user. The user must be allowed to run SITESYNC."),
+                "caSecretRef": secret("A Secret whose `ca.crt` has the authorities that sign the certificate of that site. The certificate \
+                    must have the host of `address`. Absent: no TLS."),
+            },
+        });
+        json!({
+            "description": "Makes this cluster one of two sites: a primary, and a standby that follows it and serves reads. Both have this \
+                field. Adding it restarts no node. After its removal the cluster takes writes, and is on its own.",
+            "type": "object",
+            "required": ["self", "primary", "peers"],
+            "properties": {
+                "self": name("The name of this site."),
+                "mode": {
+                    "description": "Standby: one site takes writes, and the other follows it.",
+                    "type": "string",
+                    "enum": ["Standby"],
+                    "default": "Standby",
+                },
+                "primary": name("The site that takes writes. Once both sites name the standby, they switch over without losing a write."),
+                "forceEpoch": {
+                    "description": "Promotes this site without the other, which may lose writes. `primary` must name this site, and the \
+                        value must be the next site epoch, as the condition SitesInSync gives it. So it works once.",
+                    "type": "integer",
+                    "minimum": 2,
+                    "maximum": MOST_EPOCHS,
+                },
+                "peers": { "description": "The other site.", "type": "array", "minItems": 1, "maxItems": 1, "items": peer },
+            },
+            "x-kubernetes-validations": [
+                { "rule": "self.peers.all(peer, peer.name != self.self)", "message": format!("the name of the peer {OTHER_NAME}") },
+                {
+                    "rule": "self.primary == self.self || self.peers.exists(peer, peer.name == self.primary)",
+                    "message": format!("primary {KNOWN_PRIMARY}"),
+                },
+            ],
+        })
+    }
+}
+
+impl Findings {
+    pub(super) fn sites(&mut self, sites: &Sites) {
+        self.site_name("spec.sites.self", &sites.own);
+        let is_known =
+            sites.primary == sites.own || sites.peers.iter().any(|peer| peer.name == sites.primary);
+        self.require(is_known, "spec.sites.primary", || format!("{KNOWN_PRIMARY}, not {:?}", sites.primary));
+        self.require(sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)), "spec.sites.forceEpoch", || {
+            format!("must be from 2 to {MOST_EPOCHS}: the next site epoch, as the condition {SITES_IN_SYNC} gives it")
+        });
+        let [peer] = sites.peers.as_slice() else {
+            return self.add("spec.sites.peers", format!("must have one site, not {}", sites.peers.len()));
+        };
+        self.site_name("spec.sites.peers[0].name", &peer.name);
+        self.require(peer.name != sites.own, "spec.sites.peers[0].name", || OTHER_NAME.to_owned());
+        self.require(peer.host_and_port().is_some(), "spec.sites.peers[0].address", || {
+            format!(
+                "must be HOST:PORT, such as us.example:6379 or [2001:db8::1]:6379, not {:?}",
+                peer.address
+            )
+        });
+        for (field, name) in ["secretRef", "caSecretRef"].into_iter().zip(peer.secrets()) {
+            self.require(
+                kv_core::backup::orders::is_name(name),
+                &format!("spec.sites.peers[0].{field}.name"),
+                || format!("must be the name of a Secret, not {name:?}"),
+            );
+        }
+    }
+
+    fn site_name(&mut self, field: &str, name: &str) {
+        let is_valid = (1..=LONGEST_NAME).contains(&name.len())
+            && name.trim_matches('-') == name
+            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+        self.require(is_valid, field, || {
+            format!("must have 1 to {LONGEST_NAME} lower-case letters, digits or inner '-', not {name:?}")
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing;
+
+    const VALID: &str = "sites: {self: eu, primary: us, peers: [{name: us, address: 'us.example:6379', secretRef: {name: s}}]}";
+
+    #[test]
+    fn the_nodes_get_the_wish_as_directives() {
+        let config = testing::cluster(VALID).to_core().unwrap().config;
+        assert_eq!(kv_core::sites::DIRECTIVES.map(|name| config[name].as_str()), ["eu", "us", "0"]);
+    }
+
+    #[test]
+    fn each_mistake_names_its_field() {
+        for (right, wrong, field) in [
+            ("self: eu", "self: 'E U'", "spec.sites.self"),
+            ("self: eu", "self: us", "spec.sites.peers[0].name"),
+            ("primary: us", "primary: asia", "spec.sites.primary"),
+            ("primary: us", "primary: eu, forceEpoch: 1", "spec.sites.forceEpoch"),
+            ("example:6379", "example", "spec.sites.peers[0].address"),
+            ("example:6379", "example:0", "spec.sites.peers[0].address"),
+            ("us.example", "::1", "spec.sites.peers[0].address"),
+            ("name: s}", "name: ../s}", "spec.sites.peers[0].secretRef.name"),
+            ("}}]", "}}, {name: x, address: 'x:1', secretRef: {name: s}}]", "spec.sites.peers"),
+        ] {
+            let found = testing::cluster(&VALID.replace(right, wrong)).to_core().unwrap_err();
+            assert_eq!(found.iter().map(|one| one.field.as_str()).collect::<Vec<_>>(), [field], "{wrong}");
+        }
+        assert!(testing::cluster(&VALID.replace("us.example", "[::1]")).to_core().is_ok());
+    }
+}

@@ -1,0 +1,255 @@
+//! The condition SitesInSync, and the events about the sites. Pure.
+
+use kv_core::sites::{Discarded, Forced, MOST_LAG_MS, SiteReport, SiteRole, Stage};
+
+use super::attendant::Heard;
+use super::{Verdict, moment};
+use crate::crd::{KvClusterStatus, SITES_IN_SYNC, Sites};
+use crate::engine::turns::Turn;
+
+const CONNECTING: &str = "Connecting";
+const COPYING: &str = "Copying";
+const SWITCHING_OVER: &str = "SwitchingOver";
+
+/// The steps of the lag in the status, in seconds. An exact one would have the status written all the time.
+const STEPS: [u64; 10] = [2, MOST_LAG_MS / 1000, 10, 30, 60, 300, 900, 3600, 6 * 3600, 24 * 3600];
+
+/// The part of a report that the condition shows. It stays the same while the sites are in sync.
+pub(super) fn gist(report: &SiteReport) -> SiteReport {
+    let step = |lag_ms: u64| STEPS.into_iter().rfind(|step| step * 1000 <= lag_ms).unwrap_or(0) * 1000;
+    SiteReport {
+        lag_ms: report.lag_ms.map(step),
+        slots_to_copy: report.slots_to_copy.next_multiple_of(1024),
+        copied_slots: 0,
+        ..report.clone()
+    }
+}
+
+/// What users were last told.
+#[derive(Debug, Default)]
+pub(super) struct InSync {
+    verdict: Option<Verdict>,
+    /// The stage of the last report; `None` before the first.
+    stage: Option<Option<Stage>>,
+}
+
+impl InSync {
+    /// Goes on from the status that the last engine left, so that the condition does not change with the operator.
+    pub fn of(before: Option<&KvClusterStatus>) -> Self {
+        let found =
+            before.into_iter().flat_map(|status| &status.conditions).find(|one| one.type_ == SITES_IN_SYNC);
+        Self {
+            verdict: found.map(|one| Verdict::new(one.status == "True", &one.reason, one.message.clone())),
+            stage: None,
+        }
+    }
+
+    /// Takes in what was heard. Returns the condition, and the events.
+    pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Verdict, Vec<Turn>) {
+        let report = if let Heard::Report(report) = heard { report.sites.as_ref() } else { None };
+        let now = match (report, heard) {
+            (Some(report), _) => judge(report, sites),
+            (None, Heard::Fault(why)) => Verdict::new(false, "LinkNotRunning", why.clone()),
+            (None, _) => self
+                .verdict
+                .clone()
+                .unwrap_or_else(|| Verdict::new(false, CONNECTING, "the link is about to start".to_owned())),
+        };
+        let before = self.verdict.replace(now.clone());
+        let mut events = Vec::new();
+        let mut tell = |warning, reason: &str, message| {
+            events.push(Turn { warning, reason: reason.to_owned(), message })
+        };
+        if let Some(report) = report {
+            let was = self.stage.replace(report.stage.clone());
+            if let Some(stage) = report.stage.as_ref().filter(|_| was.is_some_and(|was| was != report.stage))
+            {
+                tell(false, "SiteRoleChanged", role(stage, sites));
+            }
+            // The status has them, too, so a new operator does not tell them again.
+            for (reason, text) in receipts(report) {
+                if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
+                    tell(true, reason, text);
+                }
+            }
+        }
+        let is_fault = !now.holds && ![CONNECTING, COPYING, SWITCHING_OVER].contains(&now.reason.as_str());
+        if before.is_none_or(|before| before.reason != now.reason) && (is_fault || now.holds) {
+            tell(is_fault, if is_fault { &now.reason } else { SITES_IN_SYNC }, now.message.clone());
+        }
+        (now, events)
+    }
+}
+
+fn role(stage: &Stage, sites: &Sites) -> String {
+    let role = match stage.role {
+        SiteRole::Primary => "is the primary",
+        SiteRole::Standby => "is the standby",
+        SiteRole::Demoted => "has stopped taking writes",
+    };
+    format!("this site ({}) {role} in site epoch {}", sites.own, stage.epoch)
+}
+
+/// What the present epoch has cost, with the reasons of the events.
+fn receipts(report: &SiteReport) -> impl Iterator<Item = (&'static str, String)> {
+    let stage = report.stage.as_ref();
+    let discarded = report.discarded.filter(|one| stage.is_some_and(|stage| stage.epoch == one.epoch));
+    let forced = stage.and_then(Stage::force).map(|forced| ("SiteForced", receipt(forced)));
+    forced.into_iter().chain(discarded.map(|discarded| ("SiteDiscards", given_up(discarded))))
+}
+
+fn receipt(Forced { site, time_ms, synced_ms, partial, .. }: &Forced) -> String {
+    let mut text = format!("{site} was promoted by force at {:.3}, and ", moment(*time_ms));
+    text += &synced_ms
+        .map_or("lacks whatever the other site wrote after the switchover".to_owned(), |time_ms| {
+            format!("may lack writes after {:.3}", moment(time_ms))
+        });
+    if !partial.is_empty() {
+        text += &format!(", and older keys of the slots {partial}");
+    }
+    text
+}
+
+fn given_up(Discarded { time_ms, since_ms, bytes, .. }: Discarded) -> String {
+    let since = since_ms.map(|since_ms| format!(" after {:.3}", moment(since_ms))).unwrap_or_default();
+    let bytes = bytes.map(|bytes| format!(" (at most {bytes} bytes of its streams)")).unwrap_or_default();
+    format!(
+        "this site took writes until {:.3}, and discards those{since} that the other lacks{bytes}",
+        moment(time_ms)
+    )
+}
+
+fn lag(lag_ms: u64) -> String {
+    match STEPS.into_iter().find(|step| lag_ms < step * 1000) {
+        Some(step) if lag_ms < MOST_LAG_MS => format!("the standby lags by less than {step} s"),
+        _ => format!("the standby lags by more than {} s", lag_ms / 1000),
+    }
+}
+
+fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
+    let peer = sites.peers.first().map_or("", |peer| &peer.name);
+    let stage = report.stage.as_ref();
+    let is = |role| stage.is_some_and(|stage| stage.role == role);
+    let is_close = report.lag_ms.is_some_and(|lag_ms| lag_ms < MOST_LAG_MS);
+    let leader = if is(SiteRole::Standby) { peer } else { &sites.own };
+    let theirs = report.primary_at_peer.as_deref();
+    let (holds, reason, cause) = match &report.problem {
+        Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
+        None if stage.is_none() => (false, CONNECTING, Some(format!("the link waits for the site {peer}"))),
+        None if is(SiteRole::Demoted)
+            || (is_close && sites.primary != leader && theirs == Some(&sites.primary)) =>
+        {
+            (false, SWITCHING_OVER, Some("the sites switch over".to_owned()))
+        }
+        None if report.lag_ms.is_none() || (!is_close && report.slots_to_copy > 0) => {
+            let left = Some(report.slots_to_copy).filter(|slots| *slots > 0);
+            (
+                false,
+                COPYING,
+                Some(left.map_or("the standby is about to have a full copy".to_owned(), |slots| {
+                    format!("the standby has up to {slots} slots left to copy")
+                })),
+            )
+        }
+        None if !is_close => (false, "StandbyBehind", None),
+        None if sites.primary != leader || theirs.is_some_and(|theirs| theirs != leader) => {
+            let (here, there) = (&sites.primary, theirs.unwrap_or(leader));
+            let text = format!(
+                "spec.sites.primary is {here} here, and {there} at {peer}: the sites switch over once both name the standby"
+            );
+            (true, "PrimaryDiffers", Some(text))
+        }
+        None => (true, "InSync", None),
+    };
+    let force = stage.filter(|stage| {
+        stage.role != SiteRole::Primary
+            && report.problem.is_some()
+            && (is(SiteRole::Demoted) || report.lag_ms.is_some())
+    });
+    let force = force.map(|stage| {
+        format!(
+            "to go on without {peer}, set primary: {} and forceEpoch: {} in spec.sites",
+            sites.own,
+            stage.next_own_epoch()
+        )
+    });
+    let parts = [cause, stage.map(|stage| role(stage, sites)), report.lag_ms.map(lag), force];
+    let parts: Vec<_> = parts.into_iter().flatten().chain(receipts(report).map(|(_, text)| text)).collect();
+    Verdict::new(holds, reason, parts.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::backup::orders::{Problem, Report};
+
+    use super::*;
+    use crate::testing;
+
+    fn sites(primary: &str) -> Sites {
+        let spec = format!(
+            "sites: {{self: us, primary: {primary}, peers: [{{name: eu, address: 'eu:1', secretRef: {{name: s}}}}]}}"
+        );
+        testing::cluster(&spec).spec.added().unwrap()
+    }
+
+    fn standby(lag_ms: u64) -> SiteReport {
+        let stage = Some(Stage { epoch: 1, ..Stage::default() });
+        gist(&SiteReport {
+            stage,
+            lag_ms: Some(lag_ms),
+            primary_at_peer: Some("eu".into()),
+            ..SiteReport::default()
+        })
+    }
+
+    #[test]
+    fn the_condition_has_role_lag_and_remedy() {
+        assert_eq!(standby(100), standby(1900));
+        let verdict = judge(&standby(300), &sites("eu"));
+        assert_eq!(
+            verdict.message,
+            "this site (us) is the standby in site epoch 1; the standby lags by less than 2 s"
+        );
+        let reasons =
+            [(standby(4999), "eu"), (standby(5000), "eu"), (standby(0), "us")].map(|(report, primary)| {
+                let verdict = judge(&report, &sites(primary));
+                (verdict.holds, verdict.reason)
+            });
+        assert_eq!(
+            reasons,
+            [(true, "InSync".into()), (false, "StandbyBehind".into()), (true, "PrimaryDiffers".into())]
+        );
+
+        let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
+        let lost = judge(&SiteReport { problem, ..standby(45_000) }, &sites("eu"));
+        assert!(lost.message.ends_with(
+            "more than 30 s; to go on without eu, set primary: us and forceEpoch: 2 in spec.sites"
+        ));
+    }
+
+    #[test]
+    fn a_forced_promotion_is_told_once() {
+        let forced = Some(Forced {
+            site: "us".into(),
+            epoch: 2,
+            time_ms: 9000,
+            synced_ms: Some(1500),
+            ..Forced::default()
+        });
+        let stage = Some(Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() });
+        let heard = Heard::Report(Box::new(Report {
+            sites: Some(SiteReport { stage, ..SiteReport::default() }),
+            ..Report::default()
+        }));
+        let mut told = InSync::default();
+        let events: Vec<_> =
+            told.look(&heard, &sites("us")).1.into_iter().map(|event| event.message).collect();
+        assert_eq!(
+            events,
+            [
+                "us was promoted by force at 1970-01-01T00:00:09.000Z, and may lack writes after 1970-01-01T00:00:01.500Z"
+            ]
+        );
+        assert!(told.look(&heard, &sites("us")).1.is_empty());
+    }
+}
