@@ -64,6 +64,11 @@ pub(super) struct Router {
     stale: SlotSet,
 }
 
+/// The slots that have moved to a source since an offset. If they were there before, its stream deletes their keys and writes them anew.
+fn imported(source: &Status, offset: u64) -> SlotSet {
+    source.record.as_ref().map(|record| record.imported_since(offset)).unwrap_or_default()
+}
+
 impl Router {
     /// A router for the slots of `source`, from where these masters of the standby are. Fails if the source has lost its data.
     pub(super) fn new(epoch: u64, source: &Status, standby: &[Status]) -> Result<Self, Hindrance> {
@@ -75,8 +80,10 @@ impl Router {
                 return Err(Hindrance::PrimaryLostData(source.shard));
             }
             for place in places.iter().filter(|place| source.continues(&place.position)) {
-                slots = slots.without(&place.slots);
-                lanes.push(Lane { shard: master.shard, place: place.clone() });
+                let stayed = place.slots.clone().without(&imported(source, place.position.offset));
+                slots = slots.without(&stayed);
+                let place = Place { slots: stayed, position: place.position.clone() };
+                lanes.extend((!place.slots.is_empty()).then_some(Lane { shard: master.shard, place }));
             }
             stale = stale.union(&slots);
         }
@@ -106,7 +113,11 @@ impl Router {
     /// keys may be among them.
     pub(super) fn fits(&self, now: &Status) -> bool {
         let next = Position { offset: self.next_offset().unwrap_or(self.at.offset), ..self.at.clone() };
-        now.slots == self.source.slots && now.head.replid == next.replid && now.continues(&next)
+        let is_back = |lane: &Lane| !lane.place.slots.is_disjoint(&imported(now, lane.place.position.offset));
+        now.slots == self.source.slots
+            && !self.lanes.iter().any(is_back)
+            && now.head.replid == next.replid
+            && now.continues(&next)
     }
 
     /// Routes the next bytes of the stream. The parcels of a shard must be applied in order, and a failure ends this router.

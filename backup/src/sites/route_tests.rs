@@ -115,6 +115,14 @@ fn a_source_that_has_changed_is_not_followed_blindly() {
     assert!(router(&Status { head: forked(50), ..before.clone() }, &shards).stale().is_empty());
     assert_eq!(*router(&Status { head: forked(49), ..before.clone() }, &shards).stale(), SlotSet::all());
 
+    // Slots have left and come back.
+    let back = |offset| {
+        let record = Record { life: 7, imports: vec![(even_share(1, 2), offset)], ..Record::default() };
+        Status { record: Some(record), ..before.clone() }
+    };
+    assert!(router(&before, &shards).fits(&back(49)) && !router(&before, &shards).fits(&back(60)));
+    assert_eq!(*router(&back(60), &shards).stale(), even_share(1, 2));
+
     let emptied = Status { record: Some(Record { life: 8, ..Record::default() }), ..before };
     assert_eq!(
         Router::new(0, &emptied, &[shards[0].status.clone()]).err(),

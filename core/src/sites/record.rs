@@ -8,6 +8,9 @@ use crate::id::ClusterUid;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
+/// The most imports that a record tells apart.
+const MOST_IMPORTS: usize = 8;
+
 /// What a site does in a site epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SiteRole {
@@ -205,6 +208,10 @@ pub struct Record {
     /// At a primary after a switchover: the slots that were as at the other site, and the point in the own stream at which they were.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began: Option<Place>,
+    /// At a primary, the slots that have moved here, each with an offset at or behind the beginning of its move. A slot that has come back
+    /// is deleted in the stream before that.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub imports: Vec<(SlotSet, u64)>,
     /// What the shard has last given up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub discarded: Option<Discarded>,
@@ -315,26 +322,36 @@ impl Record {
             }
             _ => {}
         }
+        next.imports.retain(|_| stage.role != SiteRole::Standby);
         Ok(Self { stage, ..next })
     }
 
-    /// The record of a shard to which slots move from a shard with the record `theirs`. These slots get no position.
+    /// The record of a shard to which `slots` begin to move from a shard with the record `theirs`. They get no position.
     #[must_use]
-    pub fn inherit(before: Option<&Self>, theirs: &Self, local: &Local) -> Self {
-        let Some(before) = before.filter(|_| !local.slots.is_empty()) else {
-            let stage = before.map(|before| &before.stage).filter(|own| own.rank() > theirs.stage.rank());
-            let (stage, uid) = (stage.unwrap_or(&theirs.stage).clone(), local.uid.clone());
-            let synced_ms = theirs.synced_ms.filter(|_| stage.role == SiteRole::Standby);
-            return Self {
-                uid,
-                stage,
-                synced_ms,
-                life: before.map_or(0, |before| before.life),
-                ..Self::default()
-            };
-        };
-        // The link brings a shard with slots to its stage: only the link knows the positions for the way back.
-        Self { synced_ms: before.synced_ms.min(theirs.synced_ms), ..before.clone() }
+    pub fn inherit(before: Option<&Self>, theirs: &Self, slots: &SlotSet, local: &Local) -> Self {
+        let blank = || Self { uid: local.uid.clone(), ..Self::default() };
+        let mut next = before.cloned().unwrap_or_else(blank);
+        if before.is_some() && !local.slots.is_empty() {
+            // The link brings a shard with slots to its stage: only the link knows the positions for the way back.
+            next.synced_ms = next.synced_ms.min(theirs.synced_ms);
+        } else if next.stage.rank() <= theirs.stage.rank() {
+            (next.stage, next.synced_ms, next.began) = (theirs.stage.clone(), theirs.synced_ms, None);
+        }
+        if next.stage.role != SiteRole::Standby {
+            next.imports.push((slots.clone(), local.end.offset));
+        }
+        if next.imports.len() > MOST_IMPORTS {
+            let (oldest, _) = next.imports.remove(0);
+            next.imports.iter_mut().take(1).for_each(|(slots, _)| *slots = oldest.clone().union(slots));
+        }
+        next
+    }
+
+    /// The slots that have begun to move here at or behind an offset.
+    #[must_use]
+    pub fn imported_since(&self, offset: u64) -> SlotSet {
+        let later = self.imports.iter().filter(|(_, began)| *began >= offset);
+        later.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
     }
 
     /// Checks that this is the standby of an epoch.

@@ -372,3 +372,19 @@ fn a_part_of_a_slot_is_promoted_only_by_force() {
     assert_eq!(enter(None), Err(Refused::Partial(slots.clone())));
     assert_eq!(enter(Some(Forced { epoch: 2, ..Forced::default() })).map(|record| record.began), Ok(None));
 }
+
+#[test]
+fn the_target_of_a_move_gets_the_stage_and_forgets_no_import() {
+    let theirs =
+        Record { stage: Stage { epoch: 3, role: Primary, ..Stage::default() }, life: 9, ..Record::default() };
+    let mut record = None;
+    for index in 0..20 {
+        let local =
+            Local { end: Position { offset: index.into(), ..Position::default() }, ..Local::default() };
+        record = Some(Record::inherit(record.as_ref(), &theirs, &even_share(index, 20), &local));
+    }
+    let record = record.unwrap();
+    assert_eq!((&record.stage, record.life, record.imports.len()), (&theirs.stage, 0, 8));
+    assert!((0..20).all(|index| record.imported_since(index.into()).is_superset(&even_share(index, 20))));
+    assert_eq!(record.imported_since(19), even_share(19, 20));
+}

@@ -89,3 +89,24 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
     until("the lost key", async || eu.ask(0, &["DBSIZE"]).await == Ok(2)).await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_with_tls_is_read_only_with_its_authority() -> Result<()> {
+    let line = Line::new(Duration::ZERO);
+    let (mut eu, us) = (cluster(EU, ONE, &line), cluster(US, ONE, &line));
+    eu["spec"]["tls"] = json!({});
+    let eu = Local::up(&with_secret(&eu)).await?;
+    settled(&eu, ONE).await?;
+    let mut us = Site::new(eu.beside(&with_secret(&us))?, us, ONE, line).await?;
+    let address = json!(format!("127.0.0.1:{}", eu.processes().await?[0].port));
+    us.change(|spec| spec["sites"]["peers"][0]["address"] = address).await?;
+    us.says("PeerUnreachable", "TLS").await?;
+
+    let file = us.local.dir().join("secrets/authority/ca.crt");
+    std::fs::create_dir_all(file.parent().unwrap())?;
+    std::fs::write(&file, rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap().cert.pem())?;
+    us.change(|spec| spec["sites"]["peers"][0]["caSecretRef"] = json!({"name": "authority"})).await?;
+    us.says("PeerUnreachable", "certificate").await?;
+    std::fs::copy(eu.dir().join("secrets/eu-ca/ca.crt"), file)?;
+    us.says("InSync", "standby").await.map(drop)
+}

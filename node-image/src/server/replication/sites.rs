@@ -294,13 +294,14 @@ impl Server {
         }
     }
 
-    /// Takes in the record of a shard from which slots come, if this text is one.
-    pub(in crate::server) fn inherit_site(&mut self, text: &[u8]) {
+    /// Takes in the record of a shard from which these slots come, if this text is one.
+    pub(in crate::server) fn inherit_site(&mut self, text: &[u8], slots: &SlotSet) {
         let Some((Some(theirs), config)) = self.read_site_text(text).zip(self.routing.config()) else {
             return;
         };
-        let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), ..Local::default() };
-        self.write_site_record(Some(Record::inherit(self.site_record(), &theirs, &local)));
+        let end = Position { offset: self.log.offset(), ..Position::default() };
+        let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
+        self.write_site_record(Some(Record::inherit(self.site_record(), &theirs, slots, &local)));
         self.replication.site.staged = self.log.offset();
     }
 

@@ -284,8 +284,9 @@ impl Server {
         if words.len() == 0 || words.is(0, "ping") {
             if let Some(import) = self.import_mut(id) {
                 import.copied |= words.is(1, COPIED);
+                let slots = import.slots.clone();
+                self.inherit_site(words.at(1), &slots);
             }
-            self.inherit_site(words.at(1));
             return true;
         }
         if words.is(0, "select") {
