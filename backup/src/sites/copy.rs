@@ -25,8 +25,8 @@ use super::follow::Follower;
 use super::own::OwnMaster;
 use crate::error::{Error, Result};
 
-/// The most slots in one transaction. Their old keys may be many more than the new ones.
-const SLOTS: usize = 16;
+/// About how many old keys one transaction deletes, unless a slot has more. They may be many more than the new ones.
+const OLD_KEYS: u64 = 2000;
 
 /// A slot with more bytes comes in several transactions, and lacks keys in between.
 const LARGE: u64 = 4 << 20;
@@ -93,6 +93,8 @@ struct Writer<'a> {
     model: &'a Batch,
     /// The positions that the shard has.
     places: Places,
+    /// The most slots in one batch.
+    most_slots: u64,
     slots: SlotSet,
     commands: Vec<u8>,
     /// How many parts of the present slot were sent.
@@ -113,7 +115,7 @@ impl Writer<'_> {
                 }
                 spool.append(run, &mut self.commands).map_err(Error::file(scratch))?;
             }
-            if is_large || self.commands.len() >= PIECE || self.slots.len() >= SLOTS {
+            if is_large || self.commands.len() >= PIECE || self.slots.len() as u64 >= self.most_slots {
                 self.send(true).await?;
             }
         }
@@ -177,6 +179,7 @@ impl Follower {
                     master,
                     model: &model,
                     places,
+                    most_slots: OLD_KEYS * status.slots.len() as u64 / status.keys.max(1),
                     slots: SlotSet::default(),
                     commands: Vec::new(),
                     parts: 0,

@@ -56,6 +56,9 @@ const NOTE: Duration = Duration::from_secs(1);
 /// For how long something must fail before that is reported. A failover or a step of the other link takes less.
 const GRACE: Duration = Duration::from_secs(3);
 
+/// For how long a problem that is reported keeps its words while it has the same reason, so that the status stays quiet.
+const REWORDING: Duration = Duration::from_secs(10);
+
 /// How many shards are copied at a time. Each needs room for its data in the scratch folder.
 const COPIES: usize = 3;
 
@@ -66,8 +69,15 @@ struct Link {
     peer: Peer,
     copies: Semaphore,
     copied_slots: AtomicU64,
-    /// What fails, by the part of the work, and since when.
-    problems: Mutex<BTreeMap<Part, (Problem, Instant)>>,
+    /// What fails, by the part of the work.
+    problems: Mutex<BTreeMap<Part, Failing>>,
+}
+
+struct Failing {
+    problem: Problem,
+    since: Instant,
+    /// When it got its present words.
+    worded: Instant,
 }
 
 /// The parts of the work. The problem of the first one is reported.
@@ -83,23 +93,24 @@ enum Part {
 }
 
 impl Link {
-    /// Takes in how a part of the work has ended. A problem keeps its first words while it has the same reason, so the status stays quiet.
+    /// Takes in how a part of the work has ended.
     fn note(&self, part: Part, failure: Option<&Error>) {
-        let mut problems = lock(&self.problems);
+        let (mut problems, now) = (lock(&self.problems), Instant::now());
         let Some(problem) = failure.map(Error::problem) else { return drop(problems.remove(&part)) };
-        let since = match problems.get(&part) {
-            Some((known, _)) if known.reason == problem.reason => return,
-            known => known.map_or_else(Instant::now, |(_, since)| *since),
+        let known = problems.get(&part);
+        let stays = |known: &Failing| {
+            let is_told = known.since.elapsed() >= GRACE && known.worded.elapsed() < REWORDING;
+            known.problem == problem || (known.problem.reason == problem.reason && is_told)
         };
-        tracing::info!("sites: {}", problem.message);
-        problems.insert(part, (problem, since));
+        if !known.is_some_and(stays) {
+            tracing::info!("sites: {}", problem.message);
+            let since = known.map_or(now, |known| known.since);
+            problems.insert(part, Failing { problem, since, worded: now });
+        }
     }
 
     fn problem(&self) -> Option<Problem> {
-        lock(&self.problems)
-            .values()
-            .find(|(_, since)| since.elapsed() >= GRACE)
-            .map(|(problem, _)| problem.clone())
+        lock(&self.problems).values().find(|one| one.since.elapsed() >= GRACE).map(|one| one.problem.clone())
     }
 }
 
@@ -203,7 +214,10 @@ impl Rounds {
         }
         let answers = join_all(self.peer.values_mut().map(PeerMaster::status)).await;
         let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
-        link.note(Part::Peer, failure.map(|failure| link.peer.failure().unwrap_or(failure)).as_ref());
+        // Until the first search has ended, nothing has failed.
+        let failure =
+            failure.and_then(|failure| link.peer.failure().or((!self.peer.is_empty()).then_some(failure)));
+        link.note(Part::Peer, failure.as_ref());
         all
     }
 

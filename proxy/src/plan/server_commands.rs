@@ -65,6 +65,7 @@ pub(super) const HANDLING: &[(&str, Handling)] = &[
     ("wait", Local(Wait)),
     ("waitaof", Refuse(OneNode)),
     ("waitoffset", Refuse(OneNode)),
+    ("sitesync", Refuse(OneNode)),
     ("cluster", Refuse(NoCluster)),
     ("asking", Refuse(NoCluster)),
     ("clusterscan", Refuse(NoCluster)),

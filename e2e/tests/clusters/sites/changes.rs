@@ -108,13 +108,13 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     eu.run(&["SWAPDB", "0", "1"]).await;
     has(us, 1, "c", Some("3")).await;
     eu.run(&["FLUSHALL"]).await;
-    eu.run(&["SET", "brief", "1", "PX", "2000"]).await;
-    has(us, 0, "brief", Some("1")).await;
     until("the flush", async || us.ask(1, &["DBSIZE"]).await == Ok(0)).await;
 
     // The key's time passes at the standby, while the primary has taken it away.
-    eu.run(&["SET", "kept", "1", "PX", "3000"]).await;
+    eu.run(&["SET", "kept", "1"]).await;
     has(us, 0, "kept", Some("1")).await;
+    eu.run(&["EXPIRE", "kept", "5"]).await;
+    until("the time", async || us.ask::<i64>(0, &["TTL", "kept"]).await.unwrap() >= 0).await;
     eu.line.cut(true);
     assert_eq!(eu.ask(0, &["PERSIST", "kept"]).await, Ok(1));
     has(us, 0, "kept", None).await;

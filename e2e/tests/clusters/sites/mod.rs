@@ -103,7 +103,7 @@ impl Site {
     }
 
     fn link_log(&self) -> String {
-        std::fs::read_to_string(self.local.dir().join("backup/backup.log")).unwrap_or_default()
+        std::fs::read_to_string(self.local.dir().join("kv-backup/backup.log")).unwrap_or_default()
     }
 
     /// How many copies its links have made.
@@ -143,6 +143,7 @@ async fn pair(
     let us = Site::new(eu.local.beside(&with_secret(&us))?, us, sizes[US], to_us).await?;
     let sites = [eu, us];
     in_sync(&sites, EU, 1).await?;
+    assert_eq!(sites[US].copies(), sizes[EU].shards);
     Ok(sites)
 }
 

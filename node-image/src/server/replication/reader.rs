@@ -142,10 +142,9 @@ impl Server {
         bytes
     }
 
-    /// Keeps the stream from its present end on, and what the reader has asked for before while that is within the limit.
-    pub(super) fn keep_stream_for(&mut self, purpose: Purpose) {
-        let (offset, at, wanted) =
-            (self.log.offset(), self.clock.instant, self.replication.reader.wanted(purpose));
+    /// Keeps the stream from `offset` on, and what the reader has asked for before while that is within the limit.
+    pub(super) fn keep_stream_for(&mut self, purpose: Purpose, offset: u64) {
+        let (at, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
         *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
     }
 

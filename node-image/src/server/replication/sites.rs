@@ -173,6 +173,10 @@ impl Server {
         if let Some(record) = self.site_record().filter(|record| !slots.is_superset(&record.places.slots())) {
             self.write_site_record(Some(Record { places: record.places.of(&slots), ..record.clone() }));
         }
+        if self.site_record().is_some_and(|record| record.stage.role != SiteRole::Standby) {
+            // After a failover the standby needs a moment to find this node.
+            self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
+        }
         (self.replication.site.staged, self.replication.site.applied) =
             (self.log.offset(), self.log.offset());
     }
@@ -231,7 +235,7 @@ impl Server {
             return Err(CommandError::text("TRYAGAIN these slots have moved"));
         }
         let start = self.begin_snapshot_for(Purpose::Site, Some(slots))?;
-        self.keep_stream_for(Purpose::Site);
+        self.keep_stream_for(Purpose::Site, self.log.offset());
         Ok(start)
     }
 
@@ -267,7 +271,7 @@ impl Server {
             warning!("The other site was promoted by force: {bytes} bytes of this stream are discarded");
         }
         match role {
-            SiteRole::Primary => self.keep_stream_for(Purpose::Site),
+            SiteRole::Primary => self.keep_stream_for(Purpose::Site, self.log.offset()),
             SiteRole::Standby => self.forget_reader(Purpose::Site),
             SiteRole::Demoted => {}
         }

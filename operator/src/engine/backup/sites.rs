@@ -11,6 +11,10 @@ const CONNECTING: &str = "Connecting";
 const COPYING: &str = "Copying";
 const SWITCHING_OVER: &str = "SwitchingOver";
 
+/// The reasons for which a promotion by force can be the remedy.
+const LOSSES: [&str; 5] =
+    ["PeerUnreachable", "PeerRefusesLogin", "PeerHasNoSites", "Unrelated", "PrimaryLostData"];
+
 /// The steps of the lag in the status, in seconds. An exact one would have the status written all the time.
 const STEPS: [u64; 10] = [2, MOST_LAG_MS / 1000, 10, 30, 60, 300, 900, 3600, 6 * 3600, 24 * 3600];
 
@@ -155,7 +159,7 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
         None if sites.primary != leader || theirs.is_some_and(|theirs| theirs != leader) => {
             let (here, there) = (&sites.primary, theirs.unwrap_or(leader));
             let text = format!(
-                "spec.sites.primary is {here} here, and {there} at {peer}: the sites switch over once both name the standby"
+                "spec.sites.primary is {here} here, and {there} at the other site: the sites switch over once both name the standby"
             );
             (true, "PrimaryDiffers", Some(text))
         }
@@ -163,12 +167,12 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     };
     let force = stage.filter(|stage| {
         stage.role != SiteRole::Primary
-            && report.problem.is_some()
+            && LOSSES.contains(&reason)
             && (is(SiteRole::Demoted) || report.lag_ms.is_some())
     });
     let force = force.map(|stage| {
         format!(
-            "to go on without {peer}, set primary: {} and forceEpoch: {} in spec.sites",
+            "if {peer} is lost, set primary: {} and forceEpoch: {} in spec.sites",
             sites.own,
             stage.next_own_epoch()
         )
@@ -222,9 +226,10 @@ mod tests {
 
         let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
         let lost = judge(&SiteReport { problem, ..standby(45_000) }, &sites("eu"));
-        assert!(lost.message.ends_with(
-            "more than 30 s; to go on without eu, set primary: us and forceEpoch: 2 in spec.sites"
-        ));
+        assert!(
+            lost.message
+                .ends_with("more than 30 s; if eu is lost, set primary: us and forceEpoch: 2 in spec.sites")
+        );
     }
 
     #[test]
