@@ -72,7 +72,11 @@ impl Follower {
         let standby =
             if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
         // The rounds say why, if a user has to know.
-        if standby.is_empty() || standby.iter().any(|master| master.groups != source.groups) {
+        if standby.is_empty()
+            || standby
+                .iter()
+                .any(|master| master.groups != source.groups || master.databases != source.databases)
+        {
             sleep(RETRY).await;
             return Ok(());
         }

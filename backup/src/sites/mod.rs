@@ -17,7 +17,7 @@ mod own;
 mod peer;
 mod route;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use futures::future::join_all;
 use kv_core::backup::orders::Problem;
 use kv_core::sites::{
     Discarded, PeerSettings, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_whole,
-    stage_of, synced_ms,
+    lost_shard, stage_of, synced_ms,
 };
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
@@ -126,8 +126,8 @@ struct Rounds {
     noted: Instant,
     /// Since when a switchover is under way.
     switching: Option<Instant>,
-    /// The digest of the other site's users when they were last taken over.
-    users_digest: Option<String>,
+    /// The digests of the other site's tables of users that were taken over.
+    users_digests: BTreeSet<String>,
 }
 
 /// Runs the link for ever.
@@ -144,7 +144,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: PeerSet
         lag: Lag::default(),
         noted: Instant::now(),
         switching: None,
-        users_digest: None,
+        users_digests: BTreeSet::new(),
     };
     let work = async {
         loop {
@@ -202,6 +202,11 @@ impl Rounds {
             self.lag.compare(&own);
             outcome = self.take_extras(stage.epoch, &own, &peer).await;
         }
+        let is_pair =
+            stage_of(&own).zip(stage_of(&peer)).is_some_and(|(own, theirs)| own.pair == theirs.pair);
+        if is_pair && is_whole(&own) {
+            outcome = outcome.and(self.take_users(&own, &peer).await);
+        }
         link.note(Part::Extras, outcome.err().as_ref());
         self.report(&own, &peer);
     }
@@ -257,7 +262,7 @@ impl Rounds {
         }
     }
 
-    /// Brings the shards of a standby what no stream brings: the libraries, the users, and how recent their data is.
+    /// Brings the shards of a standby what no stream brings: the libraries, and how recent their data is.
     async fn take_extras(&mut self, epoch: u64, own: &[Status], peer: &[Status]) -> Result<()> {
         let Some(first) = peer.iter().find(|master| !master.slots.is_empty()) else { return Ok(()) };
         let Some(source) = self.peer.get_mut(&first.shard) else { return Ok(()) };
@@ -273,7 +278,9 @@ impl Rounds {
             // One that fails gets the next.
             join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
         }
-        if masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
+        // A shard that has lost its data has lost its libraries, too.
+        let is_intact = is_whole(peer) && first.record.is_some() && lost_shard(own, peer).is_none();
+        if is_intact && masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
             let payload = source.libraries().await?;
             for (_, master) in
                 masters.iter_mut().filter(|(status, _)| status.libraries_digest != first.libraries_digest)
@@ -281,12 +288,22 @@ impl Rounds {
                 master.replace_libraries(epoch, &payload).await?;
             }
         }
-        if self.users_digest.as_ref() != Some(&first.users_digest) && is_whole(own) {
+        Ok(())
+    }
+
+    /// Takes over what clients have done to users at the other site, in either role: a change just before a switchover must arrive, too.
+    async fn take_users(&mut self, own: &[Status], peer: &[Status]) -> Result<()> {
+        self.users_digests.retain(|digest| peer.iter().any(|master| master.users_digest == *digest));
+        for status in peer {
+            let is_new = !self.users_digests.contains(&status.users_digest);
+            let Some(source) = self.peer.get_mut(&status.shard).filter(|_| is_new) else { continue };
             let users: Table = source.users().await?;
-            for (_, master) in &mut masters {
+            for (_, master) in
+                self.own.iter_mut().filter(|(shard, _)| own.iter().any(|one| one.shard == **shard))
+            {
                 master.merge_users(&users).await?;
             }
-            self.users_digest = Some(first.users_digest.clone());
+            self.users_digests.insert(status.users_digest.clone());
         }
         Ok(())
     }

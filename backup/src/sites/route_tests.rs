@@ -113,7 +113,13 @@ fn a_source_that_has_changed_is_not_followed_blindly() {
         ..before.head.clone()
     };
     assert!(router(&Status { head: forked(50), ..before.clone() }, &shards).stale().is_empty());
-    assert_eq!(*router(&Status { head: forked(49), ..before.clone() }, &shards).stale(), SlotSet::all());
+    let trimmed = Head { start: 51, ..before.head.clone() };
+    assert_eq!(*router(&Status { head: trimmed, ..before.clone() }, &shards).stale(), SlotSet::all());
+    // The source has started from older files.
+    for head in [forked(49), Head { replid: "c".to_owned(), end: 49, ..Head::default() }] {
+        let refusal = Router::new(0, &Status { head, ..before.clone() }, &[shards[0].status.clone()]).err();
+        assert_eq!(refusal, Some(Hindrance::PrimaryLostData(0)));
+    }
 
     // Slots have left and come back.
     let back = |offset| {

@@ -1451,6 +1451,98 @@ spec:
                 maximum: 1024
                 minimum: 1
                 type: integer
+              sites:
+                description: "Makes this cluster one of two sites: a primary, and a standby that follows it and serves reads. Both have this field. Adding it restarts no node. After its removal the cluster takes writes, and is on its own."
+                properties:
+                  forceEpoch:
+                    description: >-
+                      Promotes this site without the other, which may lose writes. `primary` must
+                      name this site, and the value must be the next site epoch, as the condition
+                      SitesInSync gives it. So it works once.
+                    maximum: 1000000000.0
+                    minimum: 2
+                    type: integer
+                  mode:
+                    default: Standby
+                    description: "Standby: one site takes writes, and the other follows it."
+                    enum:
+                    - Standby
+                    type: string
+                  peers:
+                    description: The other site.
+                    items:
+                      properties:
+                        address:
+                          description: >-
+                            HOST:PORT of any of its nodes, or of a Service in front of them; not of its
+                            proxies. The masters must be reachable at the addresses that clients are told there.
+                          maxLength: 260
+                          pattern: ^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$
+                          type: string
+                        caSecretRef:
+                          description: "A Secret whose `ca.crt` has the authorities that sign the certificate of that site. The certificate must have the host of `address`. Absent: no TLS."
+                          properties:
+                            name:
+                              description: Name of the Secret.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                          required:
+                          - name
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        name:
+                          description: Its spec.sites.self.
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        secretRef:
+                          description: >-
+                            A Secret in the same namespace with the `password` of a user of that site, and
+                            its `username` unless it is the default user. The user must be allowed to run
+                            SITESYNC.
+                          properties:
+                            name:
+                              description: Name of the Secret.
+                              maxLength: 253
+                              minLength: 1
+                              type: string
+                          required:
+                          - name
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      required:
+                      - address
+                      - name
+                      - secretRef
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 1
+                    minItems: 1
+                    type: array
+                  primary:
+                    description: >-
+                      The site that takes writes. Once both sites name the standby, they switch over
+                      without losing a write.
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                  self:
+                    description: The name of this site.
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - peers
+                - primary
+                - self
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                x-kubernetes-validations:
+                - message: the name of the peer must differ from spec.sites.self
+                  rule: self.peers.all(peer, peer.name != self.self)
+                - message: primary must be spec.sites.self, or the name of the peer
+                  rule: self.primary == self.self || self.peers.exists(peer, peer.name == self.primary)
               source:
                 description: |-
                   A running Redis, Valkey or Redis Cluster whose data a new cluster takes over. The cluster starts as its replica:
@@ -1981,7 +2073,8 @@ spec:
                   accept only TLS, and showed a valid certificate. Shardable: the keys that clients combine on one shard need no key
                   groups; if false, the message has those that they need, as YAML. Paused: changes wait, as spec.state says.
                   Hibernated: no node runs, as spec.state says. Restorable: the store of spec.backup is up to date, and no drill has failed since
-                  the last good one. Restored: spec.restore is finished; the message names the moment. Stalled: the
+                  the last good one. Restored: spec.restore is finished; the message names the moment. SitesInSync: the standby of spec.sites lags by
+                  less than 5 s; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
                   newest spec is not valid, and the last valid one stays in force; or it has unknown or lost fields. Reconciling: Progressing
                   or Degraded, and not Stalled; Flux and Helm wait for as long. Each `reason` is for programs, and each
                   `message` for people.

@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 
 use super::SiteRole::{Demoted, Primary, Standby};
-use super::{Forced, MOST_LAG_MS, Order, Places, Stage, Status, Wish, has_all, is_whole, synced_ms};
+use super::{
+    Forced, MOST_LAG_MS, Order, Places, Stage, Status, Wish, has_all, is_whole, lost_shard, synced_ms,
+};
 use crate::backup::orders::Problem;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
@@ -39,21 +41,30 @@ pub enum Hindrance {
     /// The own choice, and that of the peer, before the sites have met.
     #[error("spec.sites.primary is {0} here, and {1} at the other site; name the same site at both")]
     PrimaryDiffers(String, String),
-    /// A new standby has so many keys.
+    /// The site that is to become the standby, and the number of its keys.
     #[error(
-        "this cluster has {0} keys of its own, which a copy of the primary would delete; to give them up, remove spec.sites, run FLUSHALL, \
-         and add spec.sites again"
+        "{0} has {1} keys of its own, which a copy of the primary would delete. To keep them, name {0} as the primary. To give them up, remove \
+         spec.sites there, run FLUSHALL, and add spec.sites again"
     )]
-    NotEmpty(u64),
+    NotEmpty(String, u64),
+    /// A site that has never met the primary has keys, and names itself.
+    #[error(
+        "both sites take writes, and have different data. At the one whose data is to go, remove spec.sites, run FLUSHALL, and add \
+         spec.sites again with the other as the primary"
+    )]
+    TwoPrimaries,
+    /// A switchover waits for the replicas of a shard, at the named site.
+    #[error("the switchover waits, since too few replicas follow the master of shard {1} at {0}")]
+    TooFewReplicas(String, u16),
     /// The own stage, if any, does not fit that of the peer.
     #[error(
         "the other site has data that this one does not continue, or has lost its data; nothing is copied. At the site whose data is to \
          stay, force a promotion if it is a standby. At the other, remove spec.sites, run FLUSHALL, and add spec.sites again"
     )]
     Unrelated,
-    /// This shard of the primary has started empty.
+    /// This shard of the primary has started empty, or from older files.
     #[error(
-        "shard {0} of the primary has started empty, and this site keeps the keys that it had. To keep them, force a promotion here. To \
+        "shard {0} of the primary has lost data, and this site keeps the keys that it had. To keep them, force a promotion here. To \
          give them up, remove spec.sites here, run FLUSHALL, and add spec.sites again"
     )]
     PrimaryLostData(u16),
@@ -75,7 +86,9 @@ impl Hindrance {
             Self::KeyGroupsDiffer(..) => "KeyGroupsDiffer",
             Self::DatabasesDiffer(..) => "DatabasesDiffer",
             Self::PrimaryDiffers(..) => "PrimaryDiffers",
-            Self::NotEmpty(_) => "NotEmpty",
+            Self::NotEmpty(..) => "NotEmpty",
+            Self::TwoPrimaries => "TwoPrimaries",
+            Self::TooFewReplicas(..) => "TooFewReplicas",
             Self::Unrelated => "Unrelated",
             Self::PrimaryLostData(_) => "PrimaryLostData",
             Self::NoFullCopy => "NoFullCopy",
@@ -136,7 +149,7 @@ pub fn decide(own: &[Status], peer: &[Status], name: &str) -> Vec<(u16, Order)> 
         None => first_stage(own, peer).filter(|_| fits),
         Some(stage) => overtaken(stage, peer)
             .or_else(|| switchover(stage, own, peer).filter(|_| fits))
-            .or_else(|| forced(stage, own))
+            .or_else(|| forced(stage, own).filter(|_| !(fits && can_hand_over(stage, own, peer))))
             .or_else(|| Some(stage.clone())),
     };
     let Some(stage) = next else { return Vec::new() };
@@ -158,11 +171,24 @@ fn first_stage(own: &[Status], peer: &[Status]) -> Option<Stage> {
     let (wish, theirs) = (wish_of(own)?, wish_of(peer)?);
     if stage_of(peer).is_some() {
         let stage = confirmed_stage_of(peer).filter(|stage| stage.role == Primary)?;
-        return serving(own).all(|master| master.keys == 0).then(|| stage.with(Standby));
+        return (keys(own) == 0).then(|| stage.with(Standby));
     }
     let pair = format!("{}/{}", own.first()?.uid.0, peer.first()?.uid.0);
     let is_agreed = wish.primary == wish.site && theirs.primary == wish.site;
-    is_agreed.then_some(Stage { pair, epoch: 1, role: Primary, forced: None })
+    // A force that a manifest still has from an earlier pair must not name an epoch of this one.
+    let epoch = wish.force_epoch.max(theirs.force_epoch).saturating_add(1);
+    (is_agreed && keys(peer) == 0).then_some(Stage { pair, epoch, role: Primary, forced: None })
+}
+
+fn keys(masters: &[Status]) -> u64 {
+    serving(masters).map(|master| master.keys).sum()
+}
+
+/// Whether the primary of a standby is well. A switchover then loses nothing, so force is not used.
+fn can_hand_over(stage: &Stage, own: &[Status], peer: &[Status]) -> bool {
+    let leads =
+        |master: &Status| master.is(Primary, stage) || (master.is(Demoted, stage) && master.has_replicas);
+    stage.role == Standby && all(peer, leads) && lost_shard(own, peer).is_none()
 }
 
 /// The stage of a site whose peer has begun a later epoch.
@@ -185,7 +211,9 @@ fn switchover(stage: &Stage, own: &[Status], peer: &[Status]) -> Option<Stage> {
                 let has_copy = |places: &Places| places.slots().is_superset(&master.slots);
                 master.is(Standby, stage) && master.record.as_ref().is_some_and(|one| has_copy(&one.places))
             };
-            let is_in_sync = all(peer, follows) && now_ms.saturating_sub(synced_ms(peer)?) <= MOST_LAG_MS;
+            let is_in_sync = serving(own).chain(serving(peer)).all(|master| master.has_replicas)
+                && all(peer, follows)
+                && now_ms.saturating_sub(synced_ms(peer)?) <= MOST_LAG_MS;
             (wish.primary == theirs.site && theirs.primary == theirs.site && is_in_sync)
                 .then(|| stage.with(Demoted))
         }
@@ -195,8 +223,10 @@ fn switchover(stage: &Stage, own: &[Status], peer: &[Status]) -> Option<Stage> {
             let keeps = |master: &Status| {
                 master.head.confirmed >= master.applied && master.libraries_digest == *libraries
             };
-            (all(peer, |master| master.is(Demoted, stage)) && has_all(own, &ends) && all(own, keeps))
-                .then(|| Stage { epoch: stage.next_own_epoch(), role: Primary, ..stage.clone() })
+            (all(peer, |master| master.is(Demoted, stage) && master.has_replicas)
+                && has_all(own, &ends)
+                && all(own, keeps))
+            .then(|| Stage { epoch: stage.next_own_epoch(), role: Primary, ..stage.clone() })
         }
         Demoted => None,
     }
@@ -244,15 +274,27 @@ pub fn hindrance(own: &[Status], peer: &[Status], name: &str) -> Option<Hindranc
         return Some(hindrance);
     }
     let (wish, theirs) = (wish_of(own)?, wish_of(peer)?);
-    let keys = serving(own).map(|master| master.keys).sum();
+    let not_empty = |site: &[Status], wish: &Wish| match keys(site) {
+        0 => None,
+        _ if wish.primary == wish.site => Some(Hindrance::TwoPrimaries),
+        keys => Some(Hindrance::NotEmpty(wish.site.clone(), keys)),
+    };
     match (stage_of(own), stage_of(peer)) {
         (None, None) if wish.primary != theirs.primary => {
             Some(Hindrance::PrimaryDiffers(wish.primary.clone(), theirs.primary.clone()))
         }
-        (None, Some(theirs)) if theirs.role == Primary => (keys > 0).then_some(Hindrance::NotEmpty(keys)),
-        (None, None) => None,
-        (Some(own), None) if own.role == Primary => None,
-        (Some(own), Some(theirs)) if own.pair == theirs.pair && are_related(own, theirs) => None,
+        (None, None) if wish.primary == wish.site => not_empty(peer, theirs),
+        (None, None) => not_empty(own, wish),
+        (None, Some(stage)) if stage.role == Primary => not_empty(own, wish),
+        (Some(stage), None) if stage.role == Primary => not_empty(peer, theirs),
+        (Some(stage), Some(other)) if stage.pair == other.pair && are_related(stage, other) => {
+            let standby = if stage.role == Standby { &wish.site } else { &theirs.site };
+            let is_switching = [stage.role, other.role].contains(&Demoted)
+                || (wish.primary == *standby && theirs.primary == *standby);
+            let alone =
+                serving(own).chain(serving(peer)).find(|master| is_switching && !master.has_replicas)?;
+            Some(Hindrance::TooFewReplicas(alone.wish.site.clone(), alone.shard))
+        }
         _ => Some(Hindrance::Unrelated),
     }
 }

@@ -36,7 +36,7 @@ pub use record::{
     Batch, Discarded, Forced, Local, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
 };
 use serde::{Deserialize, Serialize};
-pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, synced_ms};
+pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, lost_shard, synced_ms};
 
 use crate::backup::orders::Problem;
 

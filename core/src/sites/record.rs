@@ -43,13 +43,13 @@ pub struct Forced {
 
 /// A site epoch, and the role of a site in it. A shard only ever goes on to later stages.
 ///
-/// The first primary has the odd epochs, and the other site the even ones. So no epoch has two primaries, even by force.
+/// One site has the odd epochs, and the other the even ones. So no epoch has two primaries, even by force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Stage {
     /// The UIDs of the two clusters that first met. Sites of different pairs have unrelated data.
     pub pair: String,
-    /// The site epoch, from 1.
+    /// The site epoch.
     pub epoch: u64,
     /// The role.
     pub role: SiteRole,
@@ -252,6 +252,8 @@ pub struct Local {
     pub slots: SlotSet,
     /// The end of its stream. Its `life` is a random number, which a new record gets.
     pub end: Position,
+    /// How many keys it has.
+    pub keys: u64,
     /// The offset after the last change of data.
     pub data_offset: u64,
     /// Its clock, in milliseconds since 1970.
@@ -264,6 +266,11 @@ pub enum Refused {
     /// The order is for other sites.
     #[error("this shard belongs to another pair of sites")]
     OtherPair,
+    /// A copy would delete keys that never were those of a site.
+    #[error(
+        "this shard has keys of its own; to give them up, remove spec.sites, run FLUSHALL, and add spec.sites again"
+    )]
+    NotEmpty,
     /// The shard has gone on.
     #[error("this shard is {1:?} in site epoch {0}")]
     OtherStage(u64, SiteRole),
@@ -279,15 +286,19 @@ impl Record {
     /// The record after an order. To repeat an order changes nothing.
     ///
     /// # Errors
-    /// If the order is older than the record, is for other sites, or would promote a part of a copy without force.
+    /// If the order is older than the record, is for other sites, would delete keys of the shard's own, or would promote a part of a copy without force.
     pub fn enter(
         before: Option<&Self>,
         Order { stage, places }: Order,
         local: &Local,
     ) -> Result<Self, Refused> {
         let Some(before) = before else {
-            let life = if local.slots.is_empty() { 0 } else { local.end.life.max(1) };
-            return Ok(Self { uid: local.uid.clone(), life, stage, ..Self::default() });
+            let would_lose = stage.role == SiteRole::Standby && local.keys > 0 && !local.slots.is_empty();
+            return if would_lose {
+                Err(Refused::NotEmpty)
+            } else {
+                Ok(Self { stage, ..Self::blank(local) })
+            };
         };
         if stage.pair != before.stage.pair {
             return Err(Refused::OtherPair);
@@ -329,8 +340,7 @@ impl Record {
     /// The record of a shard to which `slots` begin to move from a shard with the record `theirs`. They get no position.
     #[must_use]
     pub fn inherit(before: Option<&Self>, theirs: &Self, slots: &SlotSet, local: &Local) -> Self {
-        let blank = || Self { uid: local.uid.clone(), ..Self::default() };
-        let mut next = before.cloned().unwrap_or_else(blank);
+        let mut next = before.cloned().unwrap_or_else(|| Self::blank(local));
         if before.is_some() && !local.slots.is_empty() {
             // The link brings a shard with slots to its stage: only the link knows the positions for the way back.
             next.synced_ms = next.synced_ms.min(theirs.synced_ms);
@@ -370,6 +380,11 @@ impl Record {
         self.check_standby(batch.epoch)?;
         let continues = slots.is_superset(&batch.slots) && self.places.of(&batch.slots) == batch.from;
         if continues { Ok(()) } else { Err(Refused::OtherPositions) }
+    }
+
+    fn blank(local: &Local) -> Self {
+        let life = if local.slots.is_empty() { 0 } else { local.end.life.max(1) };
+        Self { uid: local.uid.clone(), life, ..Self::default() }
     }
 
     const fn other_stage(&self) -> Refused {

@@ -67,6 +67,8 @@ pub struct Status {
     pub keys: u64,
     /// Its stream.
     pub head: Head,
+    /// Whether enough replicas follow it. Otherwise it confirms its stream without them, and a failover can still take that back.
+    pub has_replicas: bool,
     /// An offset at which the stream has the present stage. A demoted shard has no write behind it.
     pub staged: u64,
     /// An offset at which the stream has the present positions.
@@ -120,11 +122,16 @@ impl Status {
         own == *position && self.head.continues(&position.replid, position.offset)
     }
 
-    /// Whether it has started empty since it was at a position.
+    /// Whether it has lost data that it had confirmed at a position: it has started empty since, or from older files.
     #[must_use]
     pub fn has_lost(&self, position: &Position) -> bool {
         let life = self.record.as_ref().map_or(0, |record| record.life);
-        position.shard == self.shard && life != 0 && life != position.life
+        let is_behind = match &self.head.previous {
+            Some((replid, switch)) if *replid == position.replid => *switch < position.offset,
+            // A shard that was removed and added again has no `life`, and begins at offset 0.
+            _ => life != 0 && self.head.replid != position.replid && self.head.end < position.offset,
+        };
+        position.shard == self.shard && (is_behind || (life != 0 && life != position.life))
     }
 
     /// What a standby needs of it to have its stream up to `offset`.
@@ -146,6 +153,16 @@ impl Reach {
         position.offset >= self.position.offset
             && Position { offset: self.position.offset, db: 0, ..position.clone() } == self.position
     }
+}
+
+/// A shard of the primary that has lost data which the standby has.
+#[must_use]
+pub fn lost_shard(standby: &[Status], primary: &[Status]) -> Option<u16> {
+    let places = || standby.iter().flat_map(|master| &master.record).flat_map(|record| record.places.iter());
+    let has_lost = |source: &&Status| {
+        places().any(|place| source.has_lost(&place.position) && !place.slots.is_disjoint(&source.slots))
+    };
+    primary.iter().find(has_lost).map(|source| source.shard)
 }
 
 /// Whether these masters have all slots.

@@ -82,7 +82,7 @@ impl World {
             let (uid, slots) = (ClusterUid(NAMES[site].into()), even_share(shard, SHARDS[site]));
             Shard {
                 stream: vec![State::default()],
-                status: Status { uid, shard, wish, slots, head, ..Status::default() },
+                status: Status { uid, shard, wish, slots, head, has_replicas: true, ..Status::default() },
             }
         };
         let sites = [0, 1].map(|site| (0..SHARDS[site]).map(|index| shard(site, index)).collect());
@@ -336,6 +336,14 @@ fn sites_that_do_not_fit_get_no_orders_and_a_reason() {
             "KeyGroupsDiffer",
         ),
         (&with(&new_us, |one| one.keys = 1), eu.clone(), "NotEmpty"),
+        (&new_eu, with(&new_us, |one| one.keys = 1), "NotEmpty"),
+        (&with(&new_us, |one| (one.keys, one.wish.primary) = (1, "us".into())), eu.clone(), "TwoPrimaries"),
+        (&eu, with(&new_us, |one| (one.keys, one.wish.primary) = (1, "us".into())), "TwoPrimaries"),
+        (
+            &with(&eu, |one| (one.has_replicas, one.wish.primary) = (false, "us".into())),
+            with(&us, |one| one.wish.primary = "us".into()),
+            "TooFewReplicas",
+        ),
         // The primary was made anew, and is empty.
         (&new_eu, us.clone(), "Unrelated"),
         (&us, new_eu.clone(), "Unrelated"),
@@ -387,4 +395,24 @@ fn the_target_of_a_move_gets_the_stage_and_forgets_no_import() {
     assert_eq!((&record.stage, record.life, record.imports.len()), (&theirs.stage, 0, 8));
     assert!((0..20).all(|index| record.imported_since(index.into()).is_superset(&even_share(index, 20))));
     assert_eq!(record.imported_since(19), even_share(19, 20));
+}
+
+#[test]
+fn a_force_that_was_left_in_a_manifest_does_no_harm() {
+    let mut world = World::new(0);
+    world.wish(1, 0, 2);
+    assert_eq!(decide(&world.statuses(0), &world.statuses(1), "us")[0].1.stage.rank(), (3, Primary));
+
+    world.settle(0);
+    world.wish(1, 1, 2);
+    let (own, mut peer) = (world.statuses(1), world.statuses(0));
+    assert!(decide(&own, &peer, "eu").is_empty(), "the primary is well");
+    peer[1].record.as_mut().unwrap().life = 2;
+    assert_eq!(decide(&own, &peer, "eu").len(), 3);
+}
+
+#[test]
+fn a_shard_with_keys_of_its_own_becomes_no_standby() {
+    let local = Local { slots: SlotSet::all(), keys: 1, ..Local::default() };
+    assert_eq!(Record::enter(None, Order::default(), &local), Err(Refused::NotEmpty));
 }

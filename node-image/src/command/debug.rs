@@ -137,7 +137,7 @@ fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
 
 /// `POPULATE count [prefix] [size]`: creates strings. Existing keys stay as they are.
 fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    if !server.may_originate() && !server.is_writable_replica() {
+    if (!server.may_originate() || server.is_standby()) && !server.is_writable_replica() {
         return Err(CommandError::text("READONLY You can't write against a read only replica."));
     }
     let count = args.integer(2)?;

@@ -45,6 +45,8 @@ async fn a_standby_has_everything_and_switchovers_lose_nothing() -> Result<()> {
     assert_eq!(changes(&writes).len(), 2, "both sites have taken writes at one time");
     assert_eq!([sites[EU].copies(), sites[US].copies()], [0, copies], "a way back has needed a copy");
     assert_eq!(sites[EU].local.stock(false).await?, stock);
+    sites[US].run(&["ACL", "DELUSER", "clerk"]).await;
+    until("no user", async || sites[EU].ask::<()>(0, &["AUTH", "clerk", "till"]).await.is_err()).await;
     Ok(())
 }
 

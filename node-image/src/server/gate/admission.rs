@@ -344,9 +344,9 @@ impl Server {
         self.gate.marking_until.is_none() && self.may_signal()
     }
 
-    /// Whether this node may remove keys that no command has asked it to: by expiry or eviction.
+    /// Whether this node may remove keys apart from an admitted write: by expiry, eviction, or at the end of `MIGRATE`.
     #[inline]
-    pub(in crate::server) fn may_remove_keys(&self) -> bool {
+    pub(crate) fn may_remove_keys(&self) -> bool {
         self.may_originate() && !self.is_standby()
     }
 

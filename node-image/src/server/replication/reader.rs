@@ -170,6 +170,14 @@ impl Server {
         if offset < self.gate.durability().barrier() { 0 } else { offset }
     }
 
+    /// Whether as many replicas acknowledge the stream as make a majority with this master, or all that it is to feed.
+    pub(super) fn has_replicas(&self, config: &ShardConfig) -> bool {
+        let to_feed = config.members.iter().filter(|member| member.parent == Some(config.master)).count();
+        let feeds = self.clients.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
+        feeds.filter(|(_, feed)| self.millis_since(feed.acked_at) < ABSENT_MS).count()
+            >= to_feed.min(config.members.len() / 2)
+    }
+
     /// The first position of the stream that is kept for the readers.
     #[inline]
     pub(super) fn needed_by_reader(&mut self) -> u64 {

@@ -209,6 +209,7 @@ impl Server {
             databases: self.keyspace.databases(),
             keys: self.keyspace.total() as u64,
             head,
+            has_replicas: self.has_replicas(config),
             staged: *staged,
             applied: *applied,
             now_ms: self.clock.unix_ms,
@@ -250,8 +251,8 @@ impl Server {
         }
         let db = self.log.history().stream_db.unwrap_or(0);
         let end = Position { life: self.random.u32(1..), ..status.position(self.log.offset(), db) };
-        let Status { uid, slots, now_ms, .. } = status;
-        Ok(Local { uid, slots, end, data_offset: self.log.data_offset(), now_ms })
+        let Status { uid, slots, keys, now_ms, .. } = status;
+        Ok(Local { uid, slots, end, keys, data_offset: self.log.data_offset(), now_ms })
     }
 
     /// `KV SITE ENTER`.
@@ -291,7 +292,8 @@ impl Server {
     }
 
     /// Fails if slots cannot begin to move now. The standby relies on a demoted shard to keep its slots, so that none takes writes again.
-    pub(in crate::server) fn check_site_exports(&self) -> CommandResult {
+    /// And slots that came to it now would get the position for the way back, whatever keys they have.
+    pub(in crate::server) fn check_site_moves(&self) -> CommandResult {
         match self.site_record().map(|record| record.stage.role) {
             Some(SiteRole::Demoted) => Err(CommandError::text("TRYAGAIN the sites are switching over")),
             _ => Ok(()),
@@ -300,10 +302,11 @@ impl Server {
 
     /// Takes in the record of a shard from which these slots come, if this text is one.
     pub(in crate::server) fn inherit_site(&mut self, text: &[u8], slots: &SlotSet) {
+        let life = self.random.u32(1..);
         let Some((Some(theirs), config)) = self.read_site_text(text).zip(self.routing.config()) else {
             return;
         };
-        let end = Position { offset: self.log.offset(), ..Position::default() };
+        let end = Position { life, offset: self.log.offset(), ..Position::default() };
         let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
         self.write_site_record(Some(Record::inherit(self.site_record(), &theirs, slots, &local)));
         self.replication.site.staged = self.log.offset();

@@ -200,7 +200,7 @@ impl Server {
             self.shard.migrations.unlock(db, &keys);
             let taken = keys.iter().zip(taken).filter(|(_, taken)| *taken);
             let gone: Vec<&[u8]> = taken.map(|(key, _)| &**key).collect();
-            if self.may_originate() {
+            if self.may_remove_keys() {
                 self.delete_migrated(db, &gone);
             } else if !gone.is_empty() {
                 let text =

@@ -235,7 +235,7 @@ impl Server {
         if given.is_some() {
             self.check_regrouped()
         } else {
-            self.check_groups_agreed().and(self.check_site_exports())
+            self.check_groups_agreed().and(self.check_site_moves())
         }?;
         self.drop_exports("another one was asked for");
         let name = random_hex(&mut self.random);

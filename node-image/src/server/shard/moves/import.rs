@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::control::{Completion, ImportReport};
 use kv_core::id::NodeId;
-use kv_core::shard::Transfer;
+use kv_core::shard::{ShardConfig, Transfer};
 use kv_core::slot::{Slot, SlotSet};
 
 use super::databases::has_databases;
@@ -118,6 +118,12 @@ impl Server {
             return Ok(());
         }
         self.check_groups_agreed()?;
+        let has_given = |config: &ShardConfig| {
+            config.shard == from && config.given.iter().any(|given| given.slots == slots)
+        };
+        if !self.routing.shards().any(has_given) {
+            self.check_site_moves()?;
+        }
         let own = self.routing.config().is_some_and(|config| {
             !config.slots.is_disjoint(&slots)
                 || config.given.iter().any(|given| !given.slots.is_disjoint(&slots))
