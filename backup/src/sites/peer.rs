@@ -98,10 +98,6 @@ impl Peer {
             "NOSITES" => self.error("PeerHasNoSites", "has no spec.sites; add it there"),
             _ if refusal.starts_with("ERR unknown command") => self
                 .error("PeerTooOld", "does not know SITESYNC; update its spec.image to a release with sites"),
-            _ if matches!(error, client::Error::Ended(_)) && self.settings.ca_file.is_none() => self
-                .unreachable(format_args!(
-                    "{host}:{port}: {error}; if it needs TLS, set caSecretRef in spec.sites.peers"
-                )),
             _ => self.unreachable(format_args!(
                 "{host}:{port}: {}",
                 error.to_string().chars().take(300).collect::<String>()
