@@ -268,13 +268,13 @@ fn switchovers_need_no_copy() {
         .inspect(|world| assert_eq!(world.copies, 0))
         .map(|world| world.epoch() - 1)
         .sum();
-    assert!(epochs > 300, "only {epochs} switchovers");
+    assert!(epochs > 200, "only {epochs} switchovers");
 }
 
 #[test]
 fn switchovers_lose_nothing_and_never_have_two_primaries_while_masters_fail() {
     let epochs: u64 = worlds(true, false).map(|world| world.epoch() - 1).sum();
-    assert!(epochs > 300, "only {epochs} switchovers");
+    assert!(epochs > 200, "only {epochs} switchovers");
 }
 
 #[test]

@@ -103,7 +103,10 @@ fn backups_change_nothing_about_nodes_and_proxies_and_their_pod_is_taken_for_nei
 }
 
 #[test]
-fn sites_add_only_the_link_and_a_switchover_changes_no_object() {
+fn sites_add_only_the_link_and_a_switchover_changes_no_pod() {
+    // The ConfigMap keeps the spec.
+    let objects =
+        |spec: &str| Vec::from_iter(objects(spec).into_iter().filter(|built| built.kind != Kind::ConfigMap));
     let of = |primary: &str| {
         objects(&format!(
             "{{shards: 1, sites: {{self: eu, primary: {primary}, peers: [{{name: us, address: 'us.example:6380', \
