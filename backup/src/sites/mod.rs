@@ -28,7 +28,6 @@ use kv_core::sites::{
     Discarded, PeerSettings, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_whole,
     lost_shard, stage_of, synced_ms,
 };
-use kv_core::slot::SlotSet;
 use kv_core::users::Table;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -329,7 +328,7 @@ impl Rounds {
         let lacks = |master: &Status| {
             let places =
                 master.record.as_ref().map(|record| record.places.slots().without(&record.places.partial()));
-            master.slots.clone().without(&places.unwrap_or_else(SlotSet::default)).len()
+            master.slots.clone().without(&places.unwrap_or_default()).len()
         };
         let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());
         facts.report.sites = Some(SiteReport {
