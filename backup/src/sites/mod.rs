@@ -25,8 +25,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_core::backup::orders::Problem;
 use kv_core::sites::{
-    Discarded, PeerSettings, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_whole,
-    lost_shard, stage_of, synced_ms,
+    Discarded, PeerSettings, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance,
+    is_peer_away, is_whole, new_loss, noted_loss, stage_of, synced_ms,
 };
 use kv_core::users::Table;
 use tokio::sync::Semaphore;
@@ -125,6 +125,8 @@ struct Rounds {
     noted: Instant,
     /// Since when a switchover is under way.
     switching: Option<Instant>,
+    /// Since when [`is_peer_away`] holds.
+    away: Option<Instant>,
     /// The digests of the other site's tables of users that were taken over.
     users_digests: BTreeSet<String>,
 }
@@ -143,6 +145,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: PeerSet
         lag: Lag::default(),
         noted: Instant::now(),
         switching: None,
+        away: None,
         users_digests: BTreeSet::new(),
     };
     let work = async {
@@ -177,7 +180,9 @@ impl Rounds {
         let name = &link.peer.settings.name;
         link.note(Part::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
 
-        let mut orders: BTreeMap<_, _> = decide(&own, &peer, name).into_iter().collect();
+        self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(asked));
+        let away_ms = self.away.map_or(0, |since| asked.duration_since(since).as_millis() as u64);
+        let mut orders: BTreeMap<_, _> = decide(&own, &peer, name, away_ms).into_iter().collect();
         let due = self.own.iter_mut().filter_map(|(shard, master)| Some((master, orders.remove(shard)?)));
         let entered = join_all(due.map(async |(master, order)| master.enter(&order).await)).await;
         let is_demoted =
@@ -199,7 +204,10 @@ impl Rounds {
         if let Some(stage) = followed.filter(is_source) {
             self.lag.sample(&peer, asked);
             self.lag.compare(&own);
-            outcome = self.take_extras(stage.epoch, &own, &peer).await;
+            outcome = match new_loss(&own, &peer) {
+                Some(_) => self.note_loss(stage, &own).await,
+                None => self.take_extras(stage.epoch, &own, &peer).await,
+            };
         }
         let is_pair =
             stage_of(&own).zip(stage_of(&peer)).is_some_and(|(own, theirs)| own.pair == theirs.pair);
@@ -261,6 +269,15 @@ impl Rounds {
         }
     }
 
+    /// Has the masters of a standby note a loss, if the primary still shows it. Its answers so far are older than theirs.
+    async fn note_loss(&mut self, stage: &Stage, own: &[Status]) -> Result<()> {
+        let mut peer = self.ask_peer().await;
+        peer.retain(|master| master.stage().is_none_or(|theirs| theirs.pair == stage.pair));
+        let Some(loss) = new_loss(own, &peer) else { return Ok(()) };
+        let noted = join_all(self.own.values_mut().map(|master| master.note_loss(stage.epoch, &loss))).await;
+        noted.into_iter().collect()
+    }
+
     /// Brings the shards of a standby what no stream brings: the libraries, and how recent their data is.
     async fn take_extras(&mut self, epoch: u64, own: &[Status], peer: &[Status]) -> Result<()> {
         let Some(first) = peer.iter().find(|master| !master.slots.is_empty()) else { return Ok(()) };
@@ -278,7 +295,7 @@ impl Rounds {
             join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
         }
         // A shard that has lost its data has lost its libraries, too.
-        let is_intact = is_whole(peer) && first.record.is_some() && lost_shard(own, peer).is_none();
+        let is_intact = is_whole(peer) && first.record.is_some() && noted_loss(own).is_none();
         if is_intact && masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
             let payload = source.libraries().await?;
             for (_, master) in

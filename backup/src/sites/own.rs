@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_core::backup::orders::Problem;
-use kv_core::sites::{Batch, Order, Status};
+use kv_core::sites::{Batch, Loss, Order, Status};
 use kv_core::users::Table;
 use kv_wire::Command;
 use serde::Serialize;
@@ -51,6 +51,10 @@ impl OwnMaster {
 
     pub(super) async fn note_synced(&mut self, epoch: u64, time_ms: u64) -> Result<()> {
         self.tell(self.command("SYNCED").arg(epoch).arg(time_ms), TIMEOUT).await
+    }
+
+    pub(super) async fn note_loss(&mut self, epoch: u64, loss: &Loss) -> Result<()> {
+        self.tell(self.command("LOST").arg(epoch).bytes(&json(loss)), TIMEOUT).await
     }
 
     pub(super) async fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> Result<()> {

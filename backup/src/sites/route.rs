@@ -12,8 +12,8 @@ use kv_core::slot::{Slot, SlotSet};
 use kv_data::command::{Args, COMMANDS, KeySpec};
 use kv_data::resp::{Limits, Parsed, Request, RequestParser, encode};
 
-/// The commands of a stream that change no key. Libraries are compared, and not replayed.
-const BESIDE: [&str; 6] = ["ping", "replconf", "publish", "spublish", "script", "function"];
+/// The commands of a stream that change no data.
+const BESIDE: [&str; 6] = ["select", "ping", "replconf", "publish", "spublish", "script"];
 
 /// The most bytes of one transaction that wait for its end. The slots of a longer one are copied instead.
 pub(super) const MOST_WAITING: usize = 64 << 20;
@@ -69,12 +69,19 @@ fn imported(source: &Status, offset: u64) -> SlotSet {
     source.record.as_ref().map(|record| record.imported_since(offset)).unwrap_or_default()
 }
 
+fn is_beside(args: Args<'_>) -> bool {
+    BESIDE.iter().any(|name| args.is(0, name))
+}
+
 impl Router {
     /// A router for the slots of `source`, from where these masters of the standby are. Fails if the source has lost its data.
     pub(super) fn new(epoch: u64, source: &Status, standby: &[Status]) -> Result<Self, Hindrance> {
         let (mut lanes, mut stale) = (Vec::new(), SlotSet::default());
         for master in standby {
             let mut slots = master.slots.clone().intersection(&source.slots);
+            if let Some(loss) = master.record.as_ref().and_then(|record| record.loss_of(&slots)) {
+                return Err(Hindrance::PrimaryLostData(loss.shard));
+            }
             let places = master.record.as_ref().map(|record| record.places.of(&slots)).unwrap_or_default();
             if places.iter().any(|place| source.has_lost(&place.position)) {
                 return Err(Hindrance::PrimaryLostData(source.shard));
@@ -90,7 +97,7 @@ impl Router {
         let first = lanes.iter().map(|lane| &lane.place.position).min_by_key(|position| position.offset);
         let at = first.map_or_else(
             || source.position(source.head.end, 0),
-            |first| source.position(first.offset, first.db),
+            |first| Position { data_offset: first.data_offset, ..source.position(first.offset, first.db) },
         );
         Ok(Self { epoch, source: source.clone(), lanes, at, waiting: Vec::new(), stale })
     }
@@ -151,8 +158,12 @@ impl Router {
                         input.get(bytes.clone()).unwrap_or_default(),
                     )
                 });
+                let has_data = commands.clone().any(|(args, _)| !is_beside(args));
                 self.route(commands, &mut boxes, &mut parcels);
                 self.at.offset += (start - std::mem::replace(&mut routed, start)) as u64;
+                if has_data {
+                    self.at.data_offset = self.at.offset;
+                }
                 unit.clear();
                 words.clear();
             }
@@ -223,8 +234,8 @@ impl Router {
         let all = || self.due().fold(SlotSet::default(), |all, lane| all.union(&lane.place.slots));
         let ends = |slots: SlotSet| if slots.is_empty() { Way::Nowhere } else { Way::Ends(slots) };
         let Some(spec) = KEYS.get(args.at(0).to_ascii_lowercase().as_slice()) else {
-            let is_known = args.is(0, "select") || BESIDE.iter().any(|name| args.is(0, name));
-            return if is_known { Way::Nowhere } else { ends(all()) };
+            // Libraries are compared, and not replayed.
+            return if is_beside(args) || args.is(0, "function") { Way::Nowhere } else { ends(all()) };
         };
         let keys: KeySpec = spec.subcommand(args.at(1)).map_or(spec.keys, |subcommand| subcommand.keys);
         let slots = || keys.indices(args).map(|index| self.source.groups.slot(args.at(index)));

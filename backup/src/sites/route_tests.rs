@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use kv_core::backup::stream::Head;
-use kv_core::sites::{Places, Record};
+use kv_core::sites::{Loss, Places, Record};
 use kv_core::slot::{even_share, key_slot};
 
 use super::*;
@@ -11,6 +11,7 @@ fn source(end: u64) -> Status {
     Status {
         slots: SlotSet::all(),
         head,
+        data_offset: end,
         record: Some(Record { life: 7, ..Record::default() }),
         ..Status::default()
     }
@@ -134,6 +135,25 @@ fn a_source_that_has_changed_is_not_followed_blindly() {
         Router::new(0, &emptied, &[shards[0].status.clone()]).err(),
         Some(Hindrance::PrimaryLostData(0))
     );
+}
+
+#[test]
+fn a_source_that_lacks_only_heartbeats_is_copied_and_one_with_a_noted_loss_is_not() {
+    let (write, bytes) = (stream(&["INCR a"]), stream(&["INCR a", "PING", "SELECT 1", "PUBLISH news 1"]));
+    let before = source(bytes.len() as u64);
+    let mut shards = [Shard::new(0, 1, before.position(0, 0))];
+    router(&before, &shards).take(&bytes).iter().for_each(|parcel| shards[0].apply(parcel));
+    let mut standby = [shards[0].status.clone()];
+    let stale = |standby: &[Status], switch: usize| {
+        let previous = Some(("a".to_owned(), switch as u64));
+        let head = Head { replid: "b".to_owned(), previous, ..before.head.clone() };
+        Router::new(0, &Status { head, ..before.clone() }, standby).map(|router| router.stale().len())
+    };
+    assert_eq!(stale(&standby, write.len()), Ok(SlotSet::all().len()));
+    assert_eq!(stale(&standby, write.len() - 1), Err(Hindrance::PrimaryLostData(0)));
+
+    standby[0].record.as_mut().unwrap().note_loss(&Loss { shard: 4, slots: even_share(4, 5) });
+    assert_eq!(stale(&standby, write.len()), Err(Hindrance::PrimaryLostData(4)));
 }
 
 #[test]

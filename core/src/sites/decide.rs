@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 
 use super::SiteRole::{Demoted, Primary, Standby};
 use super::{
-    Forced, MOST_LAG_MS, Order, Places, Stage, Status, Wish, has_all, is_whole, lost_shard, synced_ms,
+    FORCE_AFTER_MS, Forced, MOST_LAG_MS, Order, Places, Stage, Status, Wish, has_all, is_whole, noted_loss,
+    synced_ms,
 };
 use crate::backup::orders::Problem;
 use crate::key_groups::KeyGroups;
@@ -141,15 +142,17 @@ pub fn check_peer(own: &[Status], peer: &[Status], name: &str) -> Result<(), Hin
     })
 }
 
-/// The orders for the own masters, by shard. Masters that do not answer are missing in `own` and `peer`.
+/// The orders for the own masters, by shard. Masters that do not answer are missing in `own` and `peer`. `away_ms` is for how long
+/// [`is_peer_away`] has held.
 #[must_use]
-pub fn decide(own: &[Status], peer: &[Status], name: &str) -> Vec<(u16, Order)> {
+pub fn decide(own: &[Status], peer: &[Status], name: &str, away_ms: u64) -> Vec<(u16, Order)> {
     let fits = check_peer(own, peer, name).is_ok();
+    let is_lost = noted_loss(own).is_some() || (away_ms >= FORCE_AFTER_MS && is_peer_away(own, peer, name));
     let next = match stage_of(own) {
         None => first_stage(own, peer).filter(|_| fits),
         Some(stage) => overtaken(stage, peer)
             .or_else(|| switchover(stage, own, peer).filter(|_| fits))
-            .or_else(|| forced(stage, own).filter(|_| !(fits && can_hand_over(stage, own, peer))))
+            .or_else(|| forced(stage, own).filter(|_| is_lost))
             .or_else(|| Some(stage.clone())),
     };
     let Some(stage) = next else { return Vec::new() };
@@ -184,11 +187,13 @@ fn keys(masters: &[Status]) -> u64 {
     serving(masters).map(|master| master.keys).sum()
 }
 
-/// Whether the primary of a standby is well. A switchover then loses nothing, so force is not used.
-fn can_hand_over(stage: &Stage, own: &[Status], peer: &[Status]) -> bool {
+/// Whether this site takes no writes, and has no primary that is well. With one, a switchover loses nothing, so force is not used.
+#[must_use]
+pub fn is_peer_away(own: &[Status], peer: &[Status], name: &str) -> bool {
+    let Some(stage) = stage_of(own).filter(|stage| stage.role != Primary) else { return false };
     let leads =
         |master: &Status| master.is(Primary, stage) || (master.is(Demoted, stage) && master.has_replicas);
-    stage.role == Standby && all(peer, leads) && lost_shard(own, peer).is_none()
+    !(stage.role == Standby && all(peer, leads) && check_peer(own, peer, name).is_ok())
 }
 
 /// The stage of a site whose peer has begun a later epoch.
@@ -209,7 +214,8 @@ fn switchover(stage: &Stage, own: &[Status], peer: &[Status]) -> Option<Stage> {
             let now_ms = own.iter().map(|master| master.now_ms).max()?;
             let follows = |master: &Status| {
                 let has_copy = |places: &Places| places.slots().is_superset(&master.slots);
-                master.is(Standby, stage) && master.record.as_ref().is_some_and(|one| has_copy(&one.places))
+                master.is(Standby, stage)
+                    && master.record.as_ref().is_some_and(|one| has_copy(&one.places) && one.loss.is_none())
             };
             let is_in_sync = serving(own).chain(serving(peer)).all(|master| master.has_replicas)
                 && all(peer, follows)
@@ -269,6 +275,9 @@ fn forced(stage: &Stage, own: &[Status]) -> Option<Stage> {
 pub fn hindrance(own: &[Status], peer: &[Status], name: &str) -> Option<Hindrance> {
     if stage_of(own).is_some_and(|stage| force_wish(stage, own).is_some()) && !has_full_copy(own) {
         return Some(Hindrance::NoFullCopy);
+    }
+    if let Some(loss) = noted_loss(own) {
+        return Some(Hindrance::PrimaryLostData(loss.shard));
     }
     if let Err(hindrance) = check_peer(own, peer, name) {
         return Some(hindrance);

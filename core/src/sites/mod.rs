@@ -21,6 +21,7 @@
 //! | `KV SITE ENTER uid shard order` | The shard goes on to a later stage ([`Order`]) |
 //! | `KV SITE APPLY uid shard batch commands` | It applies commands, and moves the positions of their slots, in one transaction ([`Batch`]) |
 //! | `KV SITE SYNCED uid shard epoch milliseconds` | It notes up to which time the site has all writes |
+//! | `KV SITE LOST uid shard epoch loss` | It notes that the primary has lost data, and takes no more of these slots ([`Loss`]) |
 //! | `KV SITE LIBRARIES uid shard epoch payload` | It replaces its libraries |
 
 mod decide;
@@ -31,12 +32,12 @@ mod tests;
 
 use std::path::PathBuf;
 
-pub use decide::{Hindrance, check_peer, decide, hindrance, stage_of};
+pub use decide::{Hindrance, check_peer, decide, hindrance, is_peer_away, stage_of};
 pub use record::{
-    Batch, Discarded, Forced, Local, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
+    Batch, Discarded, Forced, Local, Loss, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
 };
 use serde::{Deserialize, Serialize};
-pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, lost_shard, synced_ms};
+pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, new_loss, noted_loss, synced_ms};
 
 use crate::backup::orders::Problem;
 
@@ -48,6 +49,10 @@ pub const PIECE: usize = 256 * 1024;
 
 /// A standby that lags by more milliseconds is not in sync, and no switchover begins.
 pub const MOST_LAG_MS: u64 = 5000;
+
+/// For how many milliseconds the primary must be away before `forceEpoch` acts. A failover there takes less, also that of a busy master
+/// by the default of `spec.failover.busyAfter`.
+pub const FORCE_AFTER_MS: u64 = 20_000;
 
 /// How the link reaches the other site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -108,6 +108,8 @@ pub struct Position {
     pub replid: String,
     /// The offset.
     pub offset: u64,
+    /// No command between this offset and `offset` has changed data.
+    pub data_offset: u64,
     /// The database that the stream has selected there.
     pub db: usize,
     /// If not 0, only so many parts of the data at this point have arrived.
@@ -191,6 +193,15 @@ pub struct Discarded {
     pub bytes: Option<u64>,
 }
 
+/// Data that the primary has lost, and the standby has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    /// A shard of the primary that has started empty, or from older files.
+    pub shard: u16,
+    /// The slots that such shards had.
+    pub slots: SlotSet,
+}
+
 /// What a shard keeps about the sites. It changes in one transaction with the data that it describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -212,6 +223,9 @@ pub struct Record {
     /// is deleted in the stream before that.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<(SlotSet, u64)>,
+    /// At a standby, what it must not copy. Later the primary may show no sign of the loss: its slots move on, and its histories change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Loss>,
     /// What the shard has last given up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub discarded: Option<Discarded>,
@@ -280,6 +294,9 @@ pub enum Refused {
     /// The batch does not continue what the shard has.
     #[error("the slots have other positions, or belong to another shard")]
     OtherPositions,
+    /// The batch would replace keys that only the standby has.
+    #[error("shard {0} of the primary has lost the data of these slots")]
+    Lost(u16),
 }
 
 impl Record {
@@ -334,6 +351,7 @@ impl Record {
             _ => {}
         }
         next.imports.retain(|_| stage.role != SiteRole::Standby);
+        next.loss.take_if(|_| stage.role != SiteRole::Standby);
         Ok(Self { stage, ..next })
     }
 
@@ -349,12 +367,26 @@ impl Record {
         }
         if next.stage.role != SiteRole::Standby {
             next.imports.push((slots.clone(), local.end.offset));
+        } else if let Some(loss) = &theirs.loss {
+            next.note_loss(loss);
         }
         if next.imports.len() > MOST_IMPORTS {
             let (oldest, _) = next.imports.remove(0);
             next.imports.iter_mut().take(1).for_each(|(slots, _)| *slots = oldest.clone().union(slots));
         }
         next
+    }
+
+    /// Adds to the slots that are not to be copied.
+    pub fn note_loss(&mut self, loss: &Loss) {
+        let known = self.loss.get_or_insert_with(|| loss.clone());
+        known.slots = loss.slots.clone().union(&known.slots);
+    }
+
+    /// The loss that was noted, if it is of any of these slots.
+    #[must_use]
+    pub fn loss_of(&self, slots: &SlotSet) -> Option<&Loss> {
+        self.loss.as_ref().filter(|loss| !loss.slots.is_disjoint(slots))
     }
 
     /// The slots that have begun to move here at or behind an offset.
@@ -378,6 +410,9 @@ impl Record {
     /// If it does not.
     pub fn check_batch(&self, batch: &Batch, slots: &SlotSet) -> Result<(), Refused> {
         self.check_standby(batch.epoch)?;
+        if let Some(loss) = self.loss_of(&batch.slots) {
+            return Err(Refused::Lost(loss.shard));
+        }
         let continues = slots.is_superset(&batch.slots) && self.places.of(&batch.slots) == batch.from;
         if continues { Ok(()) } else { Err(Refused::OtherPositions) }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Position, Record, SiteRole, Stage};
+use super::{Loss, Position, Record, SiteRole, Stage};
 use crate::backup::stream::Head;
 use crate::control::digest;
 use crate::id::ClusterUid;
@@ -67,6 +67,8 @@ pub struct Status {
     pub keys: u64,
     /// Its stream.
     pub head: Head,
+    /// The offset after its last change of data.
+    pub data_offset: u64,
     /// Whether enough replicas follow it. Otherwise it confirms its stream without them, and a failover can still take that back.
     pub has_replicas: bool,
     /// An offset at which the stream has the present stage. A demoted shard has no write behind it.
@@ -110,6 +112,7 @@ impl Status {
             groups: groups.map(|groups| digest(groups.to_string().as_bytes())).unwrap_or_default(),
             replid: self.head.replid.clone(),
             offset,
+            data_offset: offset.min(self.data_offset),
             db,
             parts: 0,
         }
@@ -118,19 +121,23 @@ impl Status {
     /// Whether its stream goes on from a position.
     #[must_use]
     pub fn continues(&self, position: &Position) -> bool {
-        let own = Position { replid: position.replid.clone(), ..self.position(position.offset, position.db) };
+        let (replid, data_offset) = (position.replid.clone(), position.data_offset);
+        let own = Position { replid, data_offset, ..self.position(position.offset, position.db) };
         own == *position && self.head.continues(&position.replid, position.offset)
     }
 
-    /// Whether it has lost data that it had confirmed at a position: it has started empty since, or from older files.
+    /// Whether it has lost data that it had confirmed at a position: it has started empty since, or from older files. Heartbeats
+    /// and messages are no data.
     #[must_use]
     pub fn has_lost(&self, position: &Position) -> bool {
         let life = self.record.as_ref().map_or(0, |record| record.life);
-        let is_behind = match &self.head.previous {
-            Some((replid, switch)) if *replid == position.replid => *switch < position.offset,
-            // A shard that was removed and added again has no `life`, and begins at offset 0.
-            _ => life != 0 && self.head.replid != position.replid && self.head.end < position.offset,
+        let (is_next, began) = match &self.head.previous {
+            Some((replid, switch)) => (*replid == position.replid, *switch),
+            None => (false, self.head.end),
         };
+        // A shard that was removed and added again has no `life`, and begins at offset 0.
+        let is_behind =
+            (is_next || life != 0) && self.head.replid != position.replid && began < position.data_offset;
         position.shard == self.shard && (is_behind || (life != 0 && life != position.life))
     }
 
@@ -150,19 +157,35 @@ pub struct Reach {
 
 impl Reach {
     fn is_reached_by(&self, position: &Position) -> bool {
-        position.offset >= self.position.offset
-            && Position { offset: self.position.offset, db: 0, ..position.clone() } == self.position
+        let Position { offset, data_offset, .. } = self.position;
+        position.offset >= offset
+            && Position { offset, data_offset, db: 0, ..position.clone() } == self.position
     }
 }
 
-/// A shard of the primary that has lost data which the standby has.
+/// The loss that a master of the standby has noted.
 #[must_use]
-pub fn lost_shard(standby: &[Status], primary: &[Status]) -> Option<u16> {
-    let places = || standby.iter().flat_map(|master| &master.record).flat_map(|record| record.places.iter());
-    let has_lost = |source: &&Status| {
-        places().any(|place| source.has_lost(&place.position) && !place.slots.is_disjoint(&source.slots))
+pub fn noted_loss(standby: &[Status]) -> Option<&Loss> {
+    standby.iter().find_map(|master| master.record.as_ref()?.loss.as_ref())
+}
+
+/// A loss that some master of the standby is yet to note. The primary must have answered after the standby: an older state of it can
+/// look like a loss.
+#[must_use]
+pub fn new_loss(standby: &[Status], primary: &[Status]) -> Option<Loss> {
+    let records = || standby.iter().flat_map(|master| &master.record);
+    let seen = primary.iter().filter_map(|source| {
+        let places = records().flat_map(|record| record.places.iter());
+        let lost = places.filter(|place| source.has_lost(&place.position));
+        let slots = lost.fold(SlotSet::default(), |all, place| all.union(&place.slots));
+        (!slots.is_disjoint(&source.slots))
+            .then(|| Loss { shard: source.shard, slots: slots.union(&source.slots) })
+    });
+    let is_new = |loss: &Loss| {
+        let mut standbys = records().filter(|record| record.stage.role == SiteRole::Standby);
+        standbys.any(|record| record.loss.as_ref().is_none_or(|noted| !noted.slots.is_superset(&loss.slots)))
     };
-    primary.iter().find(has_lost).map(|source| source.shard)
+    records().filter_map(|record| record.loss.clone()).chain(seen).find(is_new)
 }
 
 /// Whether these masters have all slots.

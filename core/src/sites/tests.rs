@@ -47,7 +47,13 @@ impl Shard {
     fn status(&self) -> Status {
         let head = Head { end: self.end(), ..self.status.head.clone() };
         let keys = self.now().data.len() as u64;
-        Status { head, record: self.now().record.clone(), keys, ..self.status.clone() }
+        Status {
+            head,
+            record: self.now().record.clone(),
+            keys,
+            data_offset: self.end(),
+            ..self.status.clone()
+        }
     }
 
     fn takes_writes(&self) -> bool {
@@ -70,6 +76,9 @@ struct World {
     /// What each link last heard of each shard of each site.
     views: [[BTreeMap<u16, Status>; 2]; 2],
     orders: Vec<(usize, u16, Order)>,
+    /// For how long each link has found the other site away, and the time between two of its rounds.
+    away_ms: [u64; 2],
+    round_ms: u64,
     copies: u32,
     was_forced: bool,
 }
@@ -87,7 +96,8 @@ impl World {
         };
         let sites = [0, 1].map(|site| (0..SHARDS[site]).map(|index| shard(site, index)).collect());
         let random = fastrand::Rng::with_seed(seed);
-        Self { random, sites, views: Default::default(), orders: Vec::new(), copies: 0, was_forced: false }
+        let (views, orders) = Default::default();
+        Self { random, sites, views, orders, away_ms: [0; 2], round_ms: 10_000, copies: 0, was_forced: false }
     }
 
     fn statuses(&self, site: usize) -> Vec<Status> {
@@ -120,9 +130,10 @@ impl World {
     fn decide(&mut self, link: usize) {
         let [own, peer] =
             [link, 1 - link].map(|site| self.views[link][site].values().cloned().collect::<Vec<_>>());
-        self.orders.extend(
-            decide(&own, &peer, NAMES[1 - link]).into_iter().map(|(shard, order)| (link, shard, order)),
-        );
+        let (name, away_ms) = (NAMES[1 - link], &mut self.away_ms[link]);
+        *away_ms = if is_peer_away(&own, &peer, name) { *away_ms + self.round_ms } else { 0 };
+        let orders = decide(&own, &peer, name, *away_ms);
+        self.orders.extend(orders.into_iter().map(|(shard, order)| (link, shard, order)));
     }
 
     fn deliver(&mut self, index: usize) {
@@ -286,12 +297,28 @@ fn sites_become_equal_after_any_forced_promotions() {
 }
 
 #[test]
+fn a_force_that_waits_does_not_act_on_failovers_of_the_primary() {
+    for seed in 0..20 {
+        let mut world = World::new(seed);
+        world.settle(0);
+        world.round_ms = 150;
+        for _ in 0..2000 {
+            world.wish(0, 0, 0);
+            world.wish(1, 1, 2);
+            world.step(true, false);
+        }
+        world.settle(0);
+        assert_eq!(world.epoch(), 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn force_needs_the_next_epoch_and_a_full_copy_and_works_once() {
     let mut world = World::new(0);
     world.settle(0);
     let mut forced = |epoch, own: Option<Vec<Status>>| {
         world.wish(1, 1, epoch);
-        decide(&own.unwrap_or_else(|| world.statuses(1)), &[], "eu")
+        decide(&own.unwrap_or_else(|| world.statuses(1)), &[], "eu", FORCE_AFTER_MS)
     };
     assert!(forced(0, None).is_empty() && forced(3, None).is_empty());
     let orders = forced(2, None);
@@ -300,7 +327,7 @@ fn force_needs_the_next_epoch_and_a_full_copy_and_works_once() {
 
     let mut own = world.statuses(1);
     own[1].record.as_mut().unwrap().synced_ms = None;
-    assert!(decide(&own, &[], "eu").is_empty());
+    assert!(decide(&own, &[], "eu", FORCE_AFTER_MS).is_empty());
     assert_eq!(hindrance(&own, &[], "eu"), Some(Hindrance::NoFullCopy));
 
     // The value is left in the spec, and the site is later demoted, or the standby again.
@@ -309,7 +336,7 @@ fn force_needs_the_next_epoch_and_a_full_copy_and_works_once() {
         own.iter_mut()
             .flat_map(|master| &mut master.record)
             .for_each(|record| (record.stage.epoch, record.stage.role) = (epoch, role));
-        assert!(decide(&own, &[], "eu").is_empty());
+        assert!(decide(&own, &[], "eu", FORCE_AFTER_MS).is_empty());
     }
 }
 
@@ -358,7 +385,7 @@ fn sites_that_do_not_fit_get_no_orders_and_a_reason() {
     ] {
         let name = if own[0].wish.site == "eu" { "us" } else { "eu" };
         assert_eq!(hindrance(own, &peer, name).map(|one| one.problem().reason).as_deref(), Some(reason));
-        assert!(decide(own, &peer, name).is_empty(), "{reason}");
+        assert!(decide(own, &peer, name, 0).is_empty(), "{reason}");
     }
 }
 
@@ -401,14 +428,57 @@ fn the_target_of_a_move_gets_the_stage_and_forgets_no_import() {
 fn a_force_that_was_left_in_a_manifest_does_no_harm() {
     let mut world = World::new(0);
     world.wish(1, 0, 2);
-    assert_eq!(decide(&world.statuses(0), &world.statuses(1), "us")[0].1.stage.rank(), (3, Primary));
+    assert_eq!(decide(&world.statuses(0), &world.statuses(1), "us", 0)[0].1.stage.rank(), (3, Primary));
 
     world.settle(0);
     world.wish(1, 1, 2);
-    let (own, mut peer) = (world.statuses(1), world.statuses(0));
-    assert!(decide(&own, &peer, "eu").is_empty(), "the primary is well");
-    peer[1].record.as_mut().unwrap().life = 2;
-    assert_eq!(decide(&own, &peer, "eu").len(), 3);
+    let (own, peer) = (world.statuses(1), world.statuses(0));
+    assert!(decide(&own, &peer, "eu", FORCE_AFTER_MS).is_empty(), "the primary is well");
+    assert!(decide(&own, &peer[1..], "eu", FORCE_AFTER_MS - 1).is_empty(), "it may be a failover");
+    assert_eq!(decide(&own, &peer[1..], "eu", FORCE_AFTER_MS).len(), 3);
+}
+
+#[test]
+fn a_loss_stays_known_when_the_primary_no_longer_shows_it() {
+    let mut world = World::new(0);
+    world.settle(0);
+    world.wish(1, 1, 2);
+    let (mut own, well) = (world.statuses(1), world.statuses(0));
+    let mut emptied = well.clone();
+    emptied[1].record.as_mut().unwrap().life = 2;
+    assert_eq!(new_loss(&own, &well), None);
+    let loss = new_loss(&own, &emptied).unwrap();
+    assert_eq!(loss, Loss { shard: 1, slots: even_share(1, 2) });
+
+    // One master that has noted it is enough for all.
+    for index in 0..3 {
+        own[index].record.as_mut().unwrap().note_loss(&loss);
+        assert_eq!(new_loss(&own, &well).as_ref(), (index < 2).then_some(&loss));
+        assert_eq!(hindrance(&own, &well, "eu"), Some(Hindrance::PrimaryLostData(1)));
+    }
+    let (record, slots) = (own[2].record.clone().unwrap(), own[2].slots.clone());
+    let target = Record::inherit(None, &record, &slots, &Local::default());
+    let copy = Batch { epoch: 1, slots: slots.clone(), replaces: true, ..Batch::default() };
+    assert_eq!(target.check_batch(&copy, &slots), Err(Refused::Lost(1)));
+
+    let (_, order) = decide(&own, &well, "eu", 0).remove(2);
+    assert_eq!(Record::enter(Some(&record), order, &Local::default()).unwrap().loss, None);
+}
+
+#[test]
+fn only_commands_with_data_can_be_lost() {
+    let record = Some(Record { life: 7, ..Record::default() });
+    let position =
+        Position { life: 7, replid: "a".into(), offset: 90, data_offset: 50, ..Position::default() };
+    // After a restart it may have changed its master again, and written more than it has lost.
+    for previous in ["a", "b"] {
+        let has_lost = |switch| {
+            let previous = Some((previous.into(), switch));
+            let head = Head { replid: "c".into(), previous, end: 500, ..Head::default() };
+            Status { head, record: record.clone(), ..Status::default() }.has_lost(&position)
+        };
+        assert_eq!([49, 50, 90].map(has_lost), [true, false, false], "{previous}");
+    }
 }
 
 #[test]

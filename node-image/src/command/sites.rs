@@ -76,6 +76,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,
         (b"synced", 7) => server.note_synced(unsigned(args, 5)?, unsigned(args, 6)?)?,
+        (b"lost", 7) => server.note_loss(unsigned(args, 5)?, &parse(args.at(6), "loss")?)?,
         (b"libraries", 7) => server.replace_libraries(unsigned(args, 5)?, args.at(6))?,
         _ => return Err(CommandError::Syntax),
     }

@@ -75,7 +75,7 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
         (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
     let [mut eu, us] = [EU, US].map(|site| cluster(site, size, &lines[1 - site]));
     eu["spec"].as_object_mut().unwrap().remove("storage");
-    let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, size, lines[EU].clone()).await?;
+    let mut eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, size, lines[EU].clone()).await?;
     let mut us = Site::new(eu.local.beside(&with_secret(&us))?, us, size, lines[US].clone()).await?;
     eu.run(&["MSET", "a", "1", "b", "2"]).await;
     us.says("InSync", "").await?;
@@ -83,6 +83,11 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
 
     eu.local.kill("eu-1-0").await?;
     us.says("PrimaryLostData", "forceEpoch: 2").await?;
+    // The lost slots move to a shard that has lost nothing.
+    eu.change(|spec| (spec["shards"], spec["rebalance"]) = (json!(1), json!({"stabilizationWindow": "0s"})))
+        .await?;
+    settled(&eu.local, ONE).await?;
+    us.says("PrimaryLostData", "lags by more than 10 s").await?;
     assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
         .await?;

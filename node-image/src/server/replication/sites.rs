@@ -5,7 +5,9 @@
 
 use kv_core::backup::stream::SnapshotStart;
 use kv_core::control::digest;
-use kv_core::sites::{Batch, DIRECTIVES, Local, Masters, Order, Position, Record, SiteRole, Status, Wish};
+use kv_core::sites::{
+    Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, SiteRole, Status, Wish,
+};
 use kv_core::slot::SlotSet;
 
 use super::reader::Purpose;
@@ -209,6 +211,7 @@ impl Server {
             databases: self.keyspace.databases(),
             keys: self.keyspace.total() as u64,
             head,
+            data_offset: self.log.data_offset(),
             has_replicas: self.has_replicas(config),
             staged: *staged,
             applied: *applied,
@@ -325,6 +328,20 @@ impl Server {
         let (record, _) = self.standby_record(epoch)?;
         self.stats.dirty += u64::from(record.synced_ms.is_none());
         self.write_site_record(Some(Record { synced_ms: Some(time_ms), ..record }));
+        Ok(())
+    }
+
+    /// `KV SITE LOST`.
+    pub(crate) fn note_loss(&mut self, epoch: u64, loss: &Loss) -> CommandResult {
+        let (mut record, _) = self.standby_record(epoch)?;
+        record.note_loss(loss);
+        if self.site_record() != Some(&record) {
+            warning!("Shard {} of the primary has lost data: its slots are no longer copied", loss.shard);
+            // The target of a move has got the record before.
+            self.drop_exports("the primary has lost data");
+            self.write_site_record(Some(record));
+            self.stats.dirty += 1;
+        }
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! The condition SitesInSync, and the events about the sites. Pure.
 
-use kv_core::sites::{Discarded, Forced, MOST_LAG_MS, SiteReport, SiteRole, Stage};
+use kv_core::sites::{Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, SiteReport, SiteRole, Stage};
 
 use super::attendant::Heard;
 use super::{Verdict, moment};
@@ -137,6 +137,9 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     let is_close = report.lag_ms.is_some_and(|lag_ms| lag_ms < MOST_LAG_MS);
     let leader = if is(SiteRole::Standby) { peer } else { &sites.own };
     let theirs = report.primary_at_peer.as_deref();
+    let is_forced =
+        |stage: &Stage| sites.primary == sites.own && sites.force_epoch == Some(stage.next_own_epoch());
+    let force_waits = stage.is_some_and(is_forced) && !is(SiteRole::Primary);
     let (holds, reason, cause) = match &report.problem {
         Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
         None if stage.is_none() => (false, CONNECTING, Some(format!("the link waits for the site {peer}"))),
@@ -156,6 +159,7 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
             )
         }
         None if !is_close => (false, "StandbyBehind", None),
+        None if force_waits => (true, "ForceWaits", None),
         None if sites.primary != leader || theirs.is_some_and(|theirs| theirs != leader) => {
             let (here, there) = (&sites.primary, theirs.unwrap_or(leader));
             let text = format!(
@@ -167,10 +171,14 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
     };
     let force = stage.filter(|stage| {
         stage.role != SiteRole::Primary
-            && LOSSES.contains(&reason)
+            && (force_waits || LOSSES.contains(&reason))
             && (is(SiteRole::Demoted) || report.lag_ms.is_some())
     });
     let force = force.map(|stage| {
+        if force_waits {
+            let seconds = FORCE_AFTER_MS / 1000;
+            return format!("spec.sites.forceEpoch waits until {peer} has been away for {seconds} s");
+        }
         format!(
             "if {peer} is lost, set primary: {} and forceEpoch: {} in spec.sites",
             sites.own,
@@ -230,6 +238,18 @@ mod tests {
             lost.message
                 .ends_with("more than 30 s; if eu is lost, set primary: us and forceEpoch: 2 in spec.sites")
         );
+    }
+
+    #[test]
+    fn a_force_that_waits_is_named() {
+        let mut sites = sites("us");
+        sites.force_epoch = Some(2);
+        let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
+        for (problem, reason) in [(None, "ForceWaits"), (problem, "PeerUnreachable")] {
+            let verdict = judge(&SiteReport { problem, ..standby(0) }, &sites);
+            assert_eq!(verdict.reason, reason);
+            assert!(verdict.message.ends_with("forceEpoch waits until eu has been away for 20 s"));
+        }
     }
 
     #[test]
