@@ -22,6 +22,7 @@ mod reshard;
 mod rollout;
 mod secrets;
 mod semisync;
+mod sites;
 mod stalls;
 mod state;
 mod tenants;

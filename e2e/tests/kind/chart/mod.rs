@@ -16,7 +16,7 @@ use kv_e2e::cluster::{Error, Result};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use tempfile::TempDir;
 
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/kvcluster");
+pub const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/kvcluster");
 
 /// The output of a command, or an error with what it said.
 pub fn run(command: &mut Command) -> Result<String> {
