@@ -145,5 +145,5 @@ KvSitesNotInSync:
   severity: warning
   for: 5m
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="SitesInSync"}) == 0
-  summary: The standby site lacks the latest writes.
+  summary: A site lacks the latest writes of another.
   description: "The sites of {{ $labels.namespace }}/{{ $labels.kvcluster }} are not in sync. The condition SitesInSync has the cause and the lag."

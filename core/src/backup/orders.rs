@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Manifest;
 use crate::id::ClusterUid;
 use crate::key_groups::KeyGroups;
-use crate::sites::{PeerSettings, SiteReport};
+use crate::sites::{LinkSettings, SiteReport};
 use crate::slot::SlotSet;
 use crate::source::Source;
 
@@ -64,9 +64,9 @@ pub struct Settings {
     pub backup: Option<BackupSettings>,
     /// `spec.restore`.
     pub restore: Option<RestoreSettings>,
-    /// The other site of `spec.sites`.
+    /// `spec.sites`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub peer: Option<PeerSettings>,
+    pub sites: Option<LinkSettings>,
 }
 
 /// How a cluster is archived.

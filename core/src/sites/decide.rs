@@ -39,7 +39,7 @@ pub enum Hindrance {
         "this site has {0} databases, and the other has {1}; give both the same databases in spec.config"
     )]
     DatabasesDiffer(usize, usize),
-    /// The own choice, and that of the peer, before the sites have met.
+    /// The own choice, and that of the peer: before the sites have met, or between active-active ones.
     #[error("spec.sites.primary is {0} here, and {1} at the other site; name the same site at both")]
     PrimaryDiffers(String, String),
     /// The site that is to become the standby, and the number of its keys.
@@ -74,6 +74,14 @@ pub enum Hindrance {
         "spec.sites.forceEpoch is refused, since this site has no full copy yet; to write to what it has, remove spec.sites"
     )]
     NoFullCopy,
+    /// The sites that the own spec has, the name of the peer, and the sites that its spec has.
+    #[error("the sites are {0} here, and {2} at {1}; name all others in spec.sites.peers at each site")]
+    PeersDiffer(String, String, String),
+    /// An active-active site whose nodes have keys of an ordinary cluster.
+    #[error(
+        "{0} has keys from before it was active-active, which cannot be merged; create its KvCluster anew, with empty volumes"
+    )]
+    NotActive(String),
 }
 
 impl Hindrance {
@@ -87,7 +95,8 @@ impl Hindrance {
             Self::KeyGroupsDiffer(..) => "KeyGroupsDiffer",
             Self::DatabasesDiffer(..) => "DatabasesDiffer",
             Self::PrimaryDiffers(..) => "PrimaryDiffers",
-            Self::NotEmpty(..) => "NotEmpty",
+            Self::NotEmpty(..) | Self::NotActive(_) => "NotEmpty",
+            Self::PeersDiffer(..) => "PeersDiffer",
             Self::TwoPrimaries => "TwoPrimaries",
             Self::TooFewReplicas(..) => "TooFewReplicas",
             Self::Unrelated => "Unrelated",

@@ -30,6 +30,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 pub use decide::{Hindrance, check_peer, decide, hindrance, is_peer_away, stage_of};
@@ -54,7 +55,27 @@ pub const MOST_LAG_MS: u64 = 5000;
 /// by the default of `spec.failover.busyAfter`.
 pub const FORCE_AFTER_MS: u64 = 20_000;
 
-/// How the link reaches the other site.
+/// `spec.sites.mode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// One site takes writes, and the other follows it.
+    #[default]
+    Standby,
+    /// All sites take writes, and merge those of the others.
+    ActiveActive,
+}
+
+/// What the link is to do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LinkSettings {
+    /// The mode.
+    pub mode: Mode,
+    /// The other sites. A standby and its primary have one.
+    pub peers: Vec<PeerSettings>,
+}
+
+/// How the link reaches another site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PeerSettings {
@@ -86,6 +107,22 @@ pub struct SiteReport {
     pub primary_at_peer: Option<String>,
     /// What this site has last given up, when it returned.
     pub discarded: Option<Discarded>,
-    /// What keeps the sites from being in sync.
+    /// What keeps the sites from being in sync. An active-active site has only its own faults here.
+    pub problem: Option<Problem>,
+    /// At an active-active site: how far it has the writes of each other one. Of the fields above it has only `problem`.
+    pub peers: BTreeMap<String, PeerReport>,
+    /// At an active-active site: the conflicts that its masters have met since their start.
+    pub conflicts: Option<u64>,
+}
+
+/// What the link of an active-active site reports about another site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PeerReport {
+    /// The age of the newest state of that site of which this one has all writes; `None` until the link knows of one.
+    pub lag_ms: Option<u64>,
+    /// The number of slots that are yet to be merged from a copy.
+    pub slots_to_copy: usize,
+    /// Why its writes do not arrive, or what differs in its spec.
     pub problem: Option<Problem>,
 }

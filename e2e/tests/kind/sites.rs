@@ -199,7 +199,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
         let field = json!({"self": SITES[own], "primary": "eu", "peers": [peer]});
         sites[own].change(|spec| spec["sites"] = field).await?;
     }
-    for (field, value, words) in [("self", "us", "must differ"), ("primary", "asia", "name of the peer")] {
+    for (field, value, words) in [("self", "us", "must differ"), ("primary", "asia", "name of a peer")] {
         let refusal = sites[0].change(|spec| spec["sites"][field] = json!(value)).await.unwrap_err();
         assert!(refusal.to_string().contains(words), "{refusal}");
     }

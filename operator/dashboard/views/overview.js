@@ -101,7 +101,7 @@ function proxies({ proxy, readsFrom, processes }) {
   return panel("Proxies", h("code", {}, proxy.address), h("ul.rows", {}, proxy.instances?.map(row)), note(reads));
 }
 
-/** The role of this site, the lag of the standby, and receipts. The banner has them while something is wrong.
+/** The role of this site, the lag of the standby or behind each peer, and receipts. The banner has them while something is wrong.
  * @param {Cluster} cluster */
 function sites(cluster) {
   const told = condition(cluster, "SitesInSync", "True");

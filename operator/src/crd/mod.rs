@@ -13,6 +13,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+mod active_active;
 mod added;
 mod advice;
 mod backup;
@@ -96,6 +97,7 @@ pub(crate) use schema::{backup_definition, template_of, yaml_of};
 pub use schema::{definition, definition_template, definition_yaml};
 pub use service::{IpFamily, IpFamilyPolicy, Service};
 pub use service_template::ServiceTemplate;
+pub(crate) use active_active::active_active_refusals;
 pub(crate) use sites::{SITES_IN_SYNC, SitePeer, Sites};
 pub use source::{Source, SourceMaster, Writers};
 pub(crate) use state::WantedState;

@@ -89,6 +89,7 @@ pub fn definition() -> Value {
     let root = "/spec/versions/0/schema/openAPIV3Schema";
     if let Some(Value::Object(schema)) = value.pointer_mut(root) {
         let rules = [name_rule(), size_rule()].into_iter().chain(super::backup::root_rules());
+        let rules = rules.chain(super::active_active::root_rules());
         schema.insert("x-kubernetes-validations".into(), rules.collect());
     }
     if let Some(Value::Object(status)) = value.pointer_mut(&format!("{root}/properties/status")) {

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use kv_core::sites::DIRECTIVES;
+use kv_core::sites::{DIRECTIVES, MODE_DIRECTIVE, Mode, PEERS_DIRECTIVE};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -10,15 +10,20 @@ use super::SecretRef;
 use super::added::Added;
 use super::validate::Findings;
 
-/// The type of the condition that tells whether the standby has the primary's writes.
+/// The type of the condition that tells whether the standby has the primary's writes, or an active-active site those of the others.
 pub(crate) const SITES_IN_SYNC: &str = "SitesInSync";
 
 const LONGEST_NAME: usize = 63;
 const NAME: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
 const MOST_EPOCHS: u64 = 1_000_000_000;
 
+/// The most other sites of an active-active one.
+const MOST_PEERS: usize = 4;
+
+const ONE_PEER: &str = "must have one site in the mode Standby";
+const NO_FORCE: &str = "is only for the mode Standby: active-active sites need no promotion";
 const OTHER_NAME: &str = "must differ from spec.sites.self";
-const KNOWN_PRIMARY: &str = "must be spec.sites.self, or the name of the peer";
+const KNOWN_PRIMARY: &str = "must be spec.sites.self, or the name of a peer";
 
 /// The value of `spec.sites`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,20 +32,14 @@ pub(crate) struct Sites {
     #[serde(rename = "self")]
     pub own: String,
     #[serde(default)]
-    mode: Mode,
+    pub mode: Mode,
     pub primary: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force_epoch: Option<u64>,
     pub peers: Vec<SitePeer>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Mode {
-    #[default]
-    Standby,
-}
-
-/// The other site.
+/// Another site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SitePeer {
@@ -75,7 +74,10 @@ impl Sites {
     /// What the nodes are told. These directives change while nodes run, so the pods are the same with and without sites.
     pub(super) fn directives(&self) -> impl Iterator<Item = (String, String)> {
         let values = [self.own.clone(), self.primary.clone(), self.force_epoch.unwrap_or(0).to_string()];
-        DIRECTIVES.into_iter().map(str::to_owned).zip(values)
+        let peers = Vec::from_iter(self.peers.iter().map(|peer| peer.name.as_str())).join(",");
+        let active = [(MODE_DIRECTIVE, "active-active".to_owned()), (PEERS_DIRECTIVE, peers)];
+        let active = active.into_iter().filter(|_| self.mode == Mode::ActiveActive);
+        DIRECTIVES.into_iter().zip(values).chain(active).map(|(name, value)| (name.to_owned(), value))
     }
 }
 
@@ -107,19 +109,21 @@ impl Added for Sites {
             },
         });
         json!({
-            "description": "Makes this cluster one of two sites: a primary, and a standby that follows it and serves reads. Both have this \
-                field. Adding it restarts no node. After its removal the cluster takes writes, and is on its own.",
+            "description": "Makes this cluster one of several sites that have the same data. All have this field. In the mode Standby, adding \
+                it restarts no node, and after its removal the cluster takes writes and is on its own.",
             "type": "object",
             "required": ["self", "primary", "peers"],
             "properties": {
                 "self": name("The name of this site."),
                 "mode": {
-                    "description": "Standby: one site takes writes, and the other follows it.",
+                    "description": "Standby: one site takes writes, and the other follows it and serves reads. ActiveActive: up to five sites \
+                        take writes, and merge those of the others. A cluster is ActiveActive from its creation on, or never.",
                     "type": "string",
-                    "enum": ["Standby"],
+                    "enum": ["Standby", "ActiveActive"],
                     "default": "Standby",
                 },
-                "primary": name("The site that takes writes. Once both sites name the standby, they switch over without losing a write."),
+                "primary": name("The same at all sites. Standby: the site that takes writes; once both sites name the standby, they switch over \
+                    without losing a write. ActiveActive: the site that takes the writes that do not merge, such as those of lists and streams."),
                 "forceEpoch": {
                     "description": "Promotes this site without the other, which may lose writes. `primary` must name this site, and the \
                         value must be the next site epoch, as the condition SitesInSync gives it. So it works once.",
@@ -127,10 +131,19 @@ impl Added for Sites {
                     "minimum": 2,
                     "maximum": MOST_EPOCHS,
                 },
-                "peers": { "description": "The other site.", "type": "array", "minItems": 1, "maxItems": 1, "items": peer },
+                "peers": {
+                    "description": "The other sites: one in the mode Standby.",
+                    "type": "array",
+                    "maxItems": MOST_PEERS,
+                    "x-kubernetes-list-type": "map",
+                    "x-kubernetes-list-map-keys": ["name"],
+                    "items": peer,
+                },
             },
             "x-kubernetes-validations": [
-                { "rule": "self.peers.all(peer, peer.name != self.self)", "message": format!("the name of the peer {OTHER_NAME}") },
+                { "rule": "self.peers.all(peer, peer.name != self.self)", "message": format!("the name of a peer {OTHER_NAME}") },
+                { "rule": "self.mode != 'Standby' || size(self.peers) == 1", "message": format!("peers {ONE_PEER}") },
+                { "rule": "self.mode == 'Standby' || !has(self.forceEpoch)", "message": format!("forceEpoch {NO_FORCE}") },
                 {
                     "rule": "self.primary == self.self || self.peers.exists(peer, peer.name == self.primary)",
                     "message": format!("primary {KNOWN_PRIMARY}"),
@@ -149,12 +162,26 @@ impl Findings {
         self.require(sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)), "spec.sites.forceEpoch", || {
             format!("must be from 2 to {MOST_EPOCHS}: the next site epoch, as the condition {SITES_IN_SYNC} gives it")
         });
-        let [peer] = sites.peers.as_slice() else {
-            return self.add("spec.sites.peers", format!("must have one site, not {}", sites.peers.len()));
-        };
-        self.site_name("spec.sites.peers[0].name", &peer.name);
-        self.require(peer.name != sites.own, "spec.sites.peers[0].name", || OTHER_NAME.to_owned());
-        self.require(peer.host_and_port().is_some(), "spec.sites.peers[0].address", || {
+        let count = sites.peers.len();
+        if sites.mode == Mode::Standby {
+            self.require(count == 1, "spec.sites.peers", || format!("{ONE_PEER}, not {count}"));
+        } else {
+            self.require(count <= MOST_PEERS, "spec.sites.peers", || format!("may have {MOST_PEERS} sites, not {count}"));
+            self.require(sites.force_epoch.is_none(), "spec.sites.forceEpoch", || NO_FORCE.to_owned());
+        }
+        for (index, peer) in sites.peers.iter().enumerate() {
+            let path = format!("spec.sites.peers[{index}]");
+            let name = format!("{path}.name");
+            self.site_name(&name, &peer.name);
+            self.require(peer.name != sites.own, &name, || OTHER_NAME.to_owned());
+            let is_first = sites.peers.iter().take(index).all(|earlier| earlier.name != peer.name);
+            self.require(is_first, &name, || format!("names {} a second time", peer.name));
+            self.way_to_peer(&path, peer);
+        }
+    }
+
+    fn way_to_peer(&mut self, path: &str, peer: &SitePeer) {
+        self.require(peer.host_and_port().is_some(), &format!("{path}.address"), || {
             format!(
                 "must be HOST:PORT, such as us.example:6379 or [2001:db8::1]:6379, not {:?}",
                 peer.address
@@ -163,7 +190,7 @@ impl Findings {
         for (field, name) in ["secretRef", "caSecretRef"].into_iter().zip(peer.secrets()) {
             self.require(
                 kv_core::backup::orders::is_name(name),
-                &format!("spec.sites.peers[0].{field}.name"),
+                &format!("{path}.{field}.name"),
                 || format!("must be the name of a Secret, not {name:?}"),
             );
         }
@@ -189,6 +216,10 @@ mod tests {
     fn the_nodes_get_the_wish_as_directives() {
         let config = testing::cluster(VALID).to_core().unwrap().config;
         assert_eq!(kv_core::sites::DIRECTIVES.map(|name| config[name].as_str()), ["eu", "us", "0"]);
+        assert!(!config.contains_key("kv-site-mode"));
+        let three = VALID.replace("}}]", "}}, {name: ap, address: 'x:1', secretRef: {name: s}}], mode: ActiveActive");
+        let config = testing::cluster(&three).to_core().unwrap().config;
+        assert_eq!([&config["kv-site-mode"], &config["kv-site-peers"]], ["active-active", "us,ap"]);
     }
 
     #[test]
@@ -201,6 +232,12 @@ mod tests {
             ("example:6379", "example", "spec.sites.peers[0].address"),
             ("example:6379", "example:0", "spec.sites.peers[0].address"),
             ("us.example", "::1", "spec.sites.peers[0].address"),
+            ("primary: us", "primary: us, mode: ActiveActive, forceEpoch: 2", "spec.sites.forceEpoch"),
+            (
+                "}}]",
+                "}}, {name: us, address: 'x:1', secretRef: {name: s}}], mode: ActiveActive",
+                "spec.sites.peers[1].name",
+            ),
             ("name: s}", "name: ../s}", "spec.sites.peers[0].secretRef.name"),
             ("}}]", "}}, {name: x, address: 'x:1', secretRef: {name: s}}]", "spec.sites.peers"),
         ] {

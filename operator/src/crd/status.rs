@@ -37,7 +37,7 @@ pub struct KvClusterStatus {
     /// groups; if false, the message has those that they need, as YAML. Paused: changes wait, as spec.state says.
     /// Hibernated: no node runs, as spec.state says. Restorable: the store of spec.backup is up to date, and no drill has failed since
     /// the last good one. Restored: spec.restore is finished; the message names the moment. SitesInSync: the standby of spec.sites lags by
-    /// less than 5 s; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
+    /// less than 5 s, or an active-active site behind each other one; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
     /// newest spec is not valid, and the last valid one stays in force; or it has unknown or lost fields. Reconciling: Progressing
     /// or Degraded, and not Stalled; Flux and Helm wait for as long. Each `reason` is for programs, and each
     /// `message` for people.

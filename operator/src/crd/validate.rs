@@ -111,6 +111,7 @@ impl KvCluster {
         config.extend(busy_after.map(|milliseconds| (BUSY_AFTER.to_owned(), milliseconds.to_string())));
         if let Some(sites) = spec.added::<Sites>() {
             found.sites(&sites);
+            found.active_active(spec);
             config.extend(sites.directives());
         }
         config.extend(Lifecycle::entry(self));

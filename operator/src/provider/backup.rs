@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use kv_core::backup::orders::{BackupSettings, RestoreSettings, Settings, StoreSettings};
 use kv_core::id::ClusterUid;
-use kv_core::sites::PeerSettings;
+use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
 
 use crate::crd::{Backup, Encryption, KvCluster, Restore, SitePeer, Sites, Store, Stream, WantedState};
@@ -64,9 +64,9 @@ pub(crate) struct BackupWork {
     pub backup: Option<Backup>,
     /// `spec.restore`, until the restore is finished.
     pub restore: Option<Restore>,
-    /// The other site of `spec.sites`. The nodes have the rest of that field, so a switchover restarts nothing.
+    /// The mode and the peers of `spec.sites`. The nodes have the rest of that field, so a switchover restarts nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub peer: Option<SitePeer>,
+    pub link: Option<(Mode, Vec<SitePeer>)>,
 }
 
 /// The part of the configuration that follows from where `kv-backup` runs. Fields without a comment are those of [`Settings`].
@@ -95,9 +95,9 @@ impl BackupWork {
         let (asked, record) = (cluster.spec.added(), Record::of(cluster));
         let restore = restore::under_way(asked.as_ref(), record.as_ref()).cloned();
         let backup = cluster.spec.added::<Backup>().filter(|_| restore.is_none());
-        let peer = cluster.spec.added::<Sites>().and_then(|sites| sites.peers.into_iter().next());
-        let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, peer };
-        (work.backup.is_some() || work.restore.is_some() || work.peer.is_some()).then_some(work)
+        let link = cluster.spec.added::<Sites>().map(|sites| (sites.mode, sites.peers));
+        let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, link };
+        (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
     }
 
     /// The stores that the program uses, each with its keys.
@@ -122,7 +122,7 @@ impl BackupWork {
                 .into_iter()
                 .chain(others.into_iter().flatten().map(|secret| secret.name.as_str()))
         });
-        of_stores.chain(self.peer.iter().flat_map(SitePeer::secrets))
+        of_stores.chain(self.link.iter().flat_map(|(_, peers)| peers).flat_map(SitePeer::secrets))
     }
 
     /// What [`SightedBackup::restore_id`] is for a process that was started for this work.
@@ -144,7 +144,7 @@ impl BackupWork {
             time_ms: restore.time_ms(),
             keys: restore.keys.clone(),
         });
-        let peer = self.peer.as_ref().map(|peer| {
+        let peer = |peer: &SitePeer| {
             let (host, port) = peer.host_and_port().unwrap_or_default();
             let ca_file =
                 peer.ca_secret_ref.as_ref().map(|secret| (place.secret_dir)(&secret.name).join("ca.crt"));
@@ -155,7 +155,8 @@ impl BackupWork {
                 secret_dir: (place.secret_dir)(&peer.secret_ref.name),
                 ca_file,
             }
-        });
+        };
+        let sites = self.link.as_ref().map(|(mode, peers)| LinkSettings { mode: *mode, peers: peers.iter().map(peer).collect() });
         let BackupPlace { uid, listen, nodes, password_file, tls_file, scratch, node_program, .. } = place;
         let cluster = self.cluster.clone();
         Settings {
@@ -169,7 +170,7 @@ impl BackupWork {
             node_program,
             backup,
             restore,
-            peer,
+            sites,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The condition SitesInSync, and the events about the sites. Pure.
 
-use kv_core::sites::{Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, SiteReport, SiteRole, Stage};
+use kv_core::sites::{Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage};
 
 use super::attendant::Heard;
 use super::{Verdict, moment};
@@ -21,7 +21,14 @@ const STEPS: [u64; 10] = [2, MOST_LAG_MS / 1000, 10, 30, 60, 300, 900, 3600, 6 *
 /// The part of a report that the condition shows. It stays the same while the sites are in sync.
 pub(super) fn gist(report: &SiteReport) -> SiteReport {
     let step = |lag_ms: u64| STEPS.into_iter().rfind(|step| step * 1000 <= lag_ms).unwrap_or(0) * 1000;
+    let peer = |peer: &PeerReport| PeerReport {
+        lag_ms: peer.lag_ms.map(step),
+        slots_to_copy: peer.slots_to_copy.next_multiple_of(1024),
+        problem: peer.problem.clone(),
+    };
     SiteReport {
+        peers: report.peers.iter().map(|(name, one)| (name.clone(), peer(one))).collect(),
+        conflicts: None,
         lag_ms: report.lag_ms.map(step),
         slots_to_copy: report.slots_to_copy.next_multiple_of(1024),
         copied_slots: 0,
@@ -52,6 +59,7 @@ impl InSync {
     pub fn look(&mut self, heard: &Heard, sites: &Sites) -> (Verdict, Vec<Turn>) {
         let report = if let Heard::Report(report) = heard { report.sites.as_ref() } else { None };
         let now = match (report, heard) {
+            (Some(report), _) if sites.mode == Mode::ActiveActive => judge_active(report, sites),
             (Some(report), _) => judge(report, sites),
             (None, Heard::Fault(why)) => Verdict::new(false, "LinkNotRunning", why.clone()),
             (None, _) => self
@@ -125,8 +133,8 @@ fn given_up(Discarded { time_ms, since_ms, bytes, .. }: Discarded) -> String {
 
 fn lag(lag_ms: u64) -> String {
     match STEPS.into_iter().find(|step| lag_ms < step * 1000) {
-        Some(step) if lag_ms < MOST_LAG_MS => format!("the standby lags by less than {step} s"),
-        _ => format!("the standby lags by more than {} s", lag_ms / 1000),
+        Some(step) if lag_ms < MOST_LAG_MS => format!("by less than {step} s"),
+        _ => format!("by more than {} s", lag_ms / 1000),
     }
 }
 
@@ -185,9 +193,36 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
             stage.next_own_epoch()
         )
     });
-    let parts = [cause, stage.map(|stage| role(stage, sites)), report.lag_ms.map(lag), force];
+    let lag = report.lag_ms.map(|lag_ms| format!("the standby lags {}", lag(lag_ms)));
+    let parts = [cause, stage.map(|stage| role(stage, sites)), lag, force];
     let parts: Vec<_> = parts.into_iter().flatten().chain(receipts(report).map(|(_, text)| text)).collect();
     Verdict::new(holds, reason, parts.join("; "))
+}
+
+/// The condition of an active-active site. It tells of the writes that come here; the other sites tell of the other direction.
+fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
+    let unknown = PeerReport::default();
+    let peers = || sites.peers.iter().map(|peer| (&peer.name, report.peers.get(&peer.name).unwrap_or(&unknown)));
+    let problems: Vec<_> = report.problem.iter().chain(peers().flat_map(|(_, peer)| &peer.problem)).collect();
+    let far = peers().map(|(_, peer)| peer).find(|peer| peer.lag_ms.is_none_or(|lag_ms| lag_ms >= MOST_LAG_MS));
+    let reason = match (problems.first(), far) {
+        (Some(problem), _) => problem.reason.as_str(),
+        (None, Some(peer)) if peer.slots_to_copy > 0 => COPYING,
+        (None, Some(peer)) if peer.lag_ms.is_none() => CONNECTING,
+        (None, Some(_)) => "SiteBehind",
+        (None, None) => "InSync",
+    };
+    let mut parts: Vec<_> = problems.iter().map(|problem| problem.message.clone()).collect();
+    parts.dedup();
+    parts.push(format!("this site ({}) is active, and {} is the primary", sites.own, sites.primary));
+    parts.extend(peers().map(|(name, peer)| match (peer.lag_ms, peer.slots_to_copy) {
+        (None, 0) => format!("it waits for {name}"),
+        (None, slots) => format!("it has up to {slots} slots of {name} left to merge"),
+        (Some(lag_ms), slots) if slots == 0 || lag_ms < MOST_LAG_MS => format!("it lags behind {name} {}", lag(lag_ms)),
+        (Some(lag_ms), slots) => format!("it lags behind {name} {}, with up to {slots} slots left to merge", lag(lag_ms)),
+    }));
+    parts.extend(sites.peers.is_empty().then(|| "it has no peers".to_owned()));
+    Verdict::new(problems.is_empty() && far.is_none(), reason, parts.join("; "))
 }
 
 #[cfg(test)]
@@ -238,6 +273,30 @@ mod tests {
             lost.message
                 .ends_with("more than 30 s; if eu is lost, set primary: us and forceEpoch: 2 in spec.sites")
         );
+    }
+
+    #[test]
+    fn an_active_active_site_is_in_sync_when_it_is_close_to_all_peers() {
+        let mut sites = sites("eu");
+        sites.peers.push(sites.peers[0].clone());
+        sites.peers[1].name = "ap".into();
+        let close = PeerReport { lag_ms: Some(300), ..PeerReport::default() };
+        let judged = |ap| {
+            let peers = [("eu".to_owned(), close.clone()), ("ap".to_owned(), ap)].into();
+            judge_active(&gist(&SiteReport { peers, ..SiteReport::default() }), &sites)
+        };
+        let problem = Some(Problem { reason: "PeerUnreachable".into(), message: "gone".into() });
+        for (lag_ms, slots_to_copy, problem, reason, end) in [
+            (Some(4999), 5, None, "InSync", "behind eu by less than 2 s; it lags behind ap by less than 5 s"),
+            (Some(5000), 0, None, "SiteBehind", "behind ap by more than 5 s"),
+            (None, 0, None, "Connecting", "it waits for ap"),
+            (None, 5, None, "Copying", "up to 1024 slots of ap left to merge"),
+            (Some(45_000), 0, problem, "PeerUnreachable", "behind ap by more than 30 s"),
+        ] {
+            let verdict = judged(PeerReport { lag_ms, slots_to_copy, problem });
+            assert_eq!((verdict.holds, verdict.reason.as_str()), (reason == "InSync", reason));
+            assert!(verdict.message.ends_with(end), "{}", verdict.message);
+        }
     }
 
     #[test]

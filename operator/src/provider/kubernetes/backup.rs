@@ -131,7 +131,7 @@ impl KubernetesProvider {
 
     /// `None` without `spec.sites`, and while the cluster is hibernated.
     pub(crate) fn site_state(&self) -> Option<SiteState> {
-        self.backup_work()?.peer?;
+        self.backup_work()?.link?;
         let backups = lock(&self.backups);
         let report = backups.report.as_ref().and_then(|(report, came)| Some((report.sites.clone()?, *came)));
         Some(SiteState { answers: report.is_some() && backups.silence.is_none(), report })

@@ -43,8 +43,9 @@ const NEXT_DRILL: Gauge = ("kv_backup_drill_due_timestamp_seconds", "When the ne
 const LINK_UP: Gauge = ("kv_site_link_up", "Whether the link to the other site answers the operator");
 const PRIMARY: Gauge = ("kv_site_primary", "Whether this site takes writes");
 const SITE_EPOCH: Gauge = ("kv_site_epoch", "The site epoch, which each promotion raises");
-const SITE_LAG: Gauge = ("kv_site_lag_seconds", "Seconds of writes that the standby may lack");
-const SLOTS_TO_COPY: Gauge = ("kv_site_slots_to_copy", "Slots that the standby has yet to copy");
+const SITE_LAG: Gauge = ("kv_site_lag_seconds", "Seconds of writes that the standby may lack, or an active-active site of its peer");
+const SLOTS_TO_COPY: Gauge = ("kv_site_slots_to_copy", "Slots that the standby has yet to copy, or an active-active site to merge");
+const CONFLICTS: Gauge = ("kv_site_conflicts", "Conflicts that the masters of an active-active site have met since their start");
 
 /// Adds the gauges of these clusters, their backups and their sites to a page of metrics.
 pub(super) fn register<'a>(
@@ -65,11 +66,14 @@ pub(super) fn register<'a>(
             families.entry(gauge).or_default().get_or_create(&labels).set(value);
         }
     }
-    let backups = backups.iter().map(|(key, state)| (key, backup_samples(state)));
-    for ((namespace, name), samples) in
-        backups.chain(sites.iter().map(|(key, state)| (key, site_samples(state))))
-    {
-        let labels = vec![("namespace", namespace.clone()), ("kvcluster", name.clone())];
+    let backups = backups.iter().map(|(key, state)| (key, None, backup_samples(state)));
+    let peers = sites.iter().flat_map(|(key, state)| {
+        peer_samples(state).map(move |(peer, samples)| (key, Some(("peer", peer.clone())), samples))
+    });
+    let sites = sites.iter().map(|(key, state)| (key, None, site_samples(state)));
+    for ((namespace, name), label, samples) in backups.chain(sites).chain(peers) {
+        let mut labels = vec![("namespace", namespace.clone()), ("kvcluster", name.clone())];
+        labels.extend(label);
         for (gauge, value) in samples {
             families
                 .entry(gauge)
@@ -137,14 +141,28 @@ fn backup_samples(state: &BackupState) -> Vec<(Gauge, u64)> {
 /// The values of one site. While its link is silent they are those of the last report, and the lag grows.
 fn site_samples(state: &SiteState) -> Vec<(Gauge, u64)> {
     let mut samples = vec![(LINK_UP, u64::from(state.answers))];
-    let Some((report, came)) = &state.report else { return samples };
+    let Some((report, _)) = &state.report else { return samples };
     if let Some(stage) = &report.stage {
         samples.extend([(PRIMARY, u64::from(stage.role == SiteRole::Primary)), (SITE_EPOCH, stage.epoch)]);
     }
-    let silence = if state.answers { 0 } else { came.elapsed().as_secs() };
-    samples.extend(report.lag_ms.map(|ms| (SITE_LAG, ms.div_ceil(1000).saturating_add(silence))));
-    samples.push((SLOTS_TO_COPY, report.slots_to_copy as u64));
+    match report.conflicts {
+        Some(conflicts) => samples.push((CONFLICTS, conflicts)),
+        None => samples.extend(lag_samples(state, report.lag_ms, report.slots_to_copy)),
+    }
     samples
+}
+
+/// The values of each peer of an active-active site.
+fn peer_samples(state: &SiteState) -> impl Iterator<Item = (&String, Vec<(Gauge, u64)>)> {
+    let peers = state.report.iter().flat_map(|(report, _)| &report.peers);
+    peers.map(|(name, peer)| (name, lag_samples(state, peer.lag_ms, peer.slots_to_copy)))
+}
+
+fn lag_samples(state: &SiteState, lag_ms: Option<u64>, slots_to_copy: usize) -> Vec<(Gauge, u64)> {
+    let silent = state.report.as_ref().filter(|_| !state.answers);
+    let silence = silent.map_or(0, |(_, came)| came.elapsed().as_secs());
+    let lag = lag_ms.map(|ms| (SITE_LAG, ms.div_ceil(1000).saturating_add(silence)));
+    lag.into_iter().chain([(SLOTS_TO_COPY, slots_to_copy as u64)]).collect()
 }
 
 #[cfg(test)]
@@ -167,6 +185,26 @@ mod tests {
             |answers| BTreeMap::from_iter(site_samples(&SiteState { report: report.clone(), answers }));
         assert_eq!([LINK_UP, PRIMARY, SITE_EPOCH, SITE_LAG].map(|one| samples(true)[&one]), [1, 1, 3, 1]);
         assert!(samples(false)[&LINK_UP] == 0 && samples(false)[&SITE_LAG] >= 11);
+    }
+
+    #[test]
+    fn an_active_active_site_has_a_lag_for_each_peer() {
+        let report = json!({ "conflicts": 7, "peers": { "ap": { "slotsToCopy": 9 }, "us": { "lagMs": 2500 } } });
+        let report = Some((serde_json::from_value(report).unwrap(), Instant::now()));
+        let (mut registry, mut page) = (Registry::default(), String::new());
+        register(&mut registry, [], &[], &[(("n".into(), "c".into()), SiteState { report, answers: true })]);
+        prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
+        let page = page.replace(r#"namespace="n",kvcluster="c""#, "");
+        let mut lines: Vec<_> = page.lines().filter(|line| !line.starts_with('#')).collect();
+        lines.sort_unstable();
+        let wanted = [
+            "kv_site_conflicts{} 7",
+            r#"kv_site_lag_seconds{,peer="us"} 3"#,
+            "kv_site_link_up{} 1",
+            r#"kv_site_slots_to_copy{,peer="ap"} 9"#,
+            r#"kv_site_slots_to_copy{,peer="us"} 0"#,
+        ];
+        assert_eq!(lines, wanted);
     }
 
     #[test]

@@ -251,6 +251,7 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
         restore_refusal(old, new)
             .map(|why| InvalidField { field: "spec.restore".into(), reason: why.into() }),
     );
+    fields.extend(crd::active_active_refusals(&old.spec, &new.spec));
     fields
 }
 

@@ -1,0 +1,133 @@
+//! What an active-active cluster cannot have, and what it cannot change. Each rule stands here twice: for the API server, and as a check.
+
+use kv_core::key_groups;
+use kv_core::sites::Mode;
+#[cfg(feature = "kubernetes")]
+use serde_json::{Value, json};
+
+use super::validate::{Findings, InvalidField};
+use super::{Backup, KvClusterSpec, Restore, Sites};
+
+const POLICY: &str = "maxmemory-policy";
+
+const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
+const NO_EVICTION: &str = "must be noeviction with spec.sites.mode ActiveActive";
+const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
+const FIXED_MODE: &str =
+    "cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`";
+
+fn sites(spec: &KvClusterSpec) -> Option<Sites> {
+    spec.added::<Sites>().filter(|sites| sites.mode == Mode::ActiveActive)
+}
+
+/// The rules for the root of the schema.
+#[cfg(feature = "kubernetes")]
+pub(super) fn root_rules() -> impl Iterator<Item = Value> {
+    let [is, was] = ["self", "oldSelf"]
+        .map(|root| format!("(has({root}.spec.sites) && {root}.spec.sites.mode == 'ActiveActive')"));
+    let has_directive = |root: &str, name: &str| format!("(has({root}.spec.config) && '{name}' in {root}.spec.config)");
+    let has_groups = |root: &str| format!("(has({root}.spec.keyGroups) && size({root}.spec.keyGroups) > 0)");
+    let stays = |has: &dyn Fn(&str) -> String, path: &str| {
+        let (now, before) = (has("self"), has("oldSelf"));
+        format!("!{was} || ({now} && {before} ? self.{path} == oldSelf.{path} : {now} == {before})")
+    };
+    let rules = [
+        ("spec.sites.mode", FIXED_MODE, format!("{is} == {was}")),
+        ("spec.sites.self", FIXED, format!("!({is} && {was}) || self.spec.sites.self == oldSelf.spec.sites.self")),
+        ("spec.keyGroups", FIXED, stays(&has_groups, "spec.keyGroups")),
+        ("spec.config.databases", FIXED, stays(&|root| has_directive(root, "databases"), "spec.config['databases']")),
+        ("spec.backup", EXCLUDED, format!("!{is} || !has(self.spec.backup)")),
+        ("spec.restore", EXCLUDED, format!("!{is} || !has(self.spec.restore)")),
+        ("spec.source", EXCLUDED, format!("!{is} || !has(self.spec.source)")),
+        ("spec.storage.tiering", EXCLUDED, format!("!{is} || !has(self.spec.storage) || !has(self.spec.storage.tiering)")),
+        (
+            "spec.config.maxmemory-policy",
+            NO_EVICTION,
+            format!("!{is} || !{} || string(self.spec.config['{POLICY}']) == 'noeviction'", has_directive("self", POLICY)),
+        ),
+    ];
+    rules.into_iter().map(|(field, why, rule)| json!({ "rule": rule, "message": format!("{field} {why}") }))
+}
+
+impl Findings {
+    pub(super) fn active_active(&mut self, spec: &KvClusterSpec) {
+        if sites(spec).is_none() {
+            return;
+        }
+        for (field, is_there) in [
+            ("spec.backup", spec.added::<Backup>().is_some()),
+            ("spec.restore", spec.added::<Restore>().is_some()),
+            ("spec.source", spec.source.is_some()),
+            ("spec.storage.tiering", spec.has_tiering()),
+        ] {
+            self.require(!is_there, field, || EXCLUDED.to_owned());
+        }
+        let evicts = directive(spec, POLICY).is_some_and(|policy| !policy.eq_ignore_ascii_case("noeviction"));
+        self.require(!evicts, &format!("spec.config.{POLICY}"), || NO_EVICTION.to_owned());
+    }
+}
+
+fn directive(spec: &KvClusterSpec, name: &str) -> Option<String> {
+    spec.config.iter().find(|(own, _)| own.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_string())
+}
+
+/// The fields that must not change like this, since one of the specs is active-active.
+pub(crate) fn active_active_refusals(old: &KvClusterSpec, new: &KvClusterSpec) -> Vec<InvalidField> {
+    let refusal = |field: &str, reason: &str| InvalidField { field: field.into(), reason: reason.into() };
+    let (was, is) = match (sites(old), sites(new)) {
+        (None, None) => return Vec::new(),
+        (Some(was), Some(is)) => (was, is),
+        _ => return vec![refusal("spec.sites.mode", FIXED_MODE)],
+    };
+    let changes = [
+        ("spec.sites.self", was.own != is.own),
+        (key_groups::FIELD, old.config.get(key_groups::FIELD) != new.config.get(key_groups::FIELD)),
+        ("spec.config.databases", directive(old, "databases") != directive(new, "databases")),
+    ];
+    changes.into_iter().filter(|(_, differs)| *differs).map(|(field, _)| refusal(field, FIXED)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::cluster;
+
+    const ALONE: &str = "sites: {self: eu, mode: ActiveActive, primary: eu, peers: []}";
+
+    fn fields(found: &[InvalidField]) -> Vec<&str> {
+        found.iter().map(|one| one.field.as_str()).collect()
+    }
+
+    #[test]
+    fn what_does_not_merge_is_refused() {
+        assert!(cluster(&format!("{ALONE}, config: {{maxmemory-policy: noeviction}}")).to_core().is_ok());
+        for (more, field) in [
+            ("backup: {store: {url: 'file:///b'}}", "spec.backup"),
+            ("restore: {store: {url: 'file:///b'}, cluster: a}", "spec.restore"),
+            ("source: {host: old.example}", "spec.source"),
+            ("storage: {volume: {size: 1Gi}, tiering: {}}, config: {maxmemory: 1gb}", "spec.storage.tiering"),
+            ("config: {maxmemory-policy: allkeys-lru}", "spec.config.maxmemory-policy"),
+        ] {
+            let found = cluster(&format!("{ALONE}, {more}")).to_core().unwrap_err();
+            assert!(fields(&found).contains(&field), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_peers_and_the_primary_may_change() {
+        let peer = "primary: us, peers: [{name: us, address: 'us:1', secretRef: {name: s}}]";
+        let joined = ALONE.replace("primary: eu, peers: []", peer);
+        for (other, wrong) in [
+            (joined.clone(), &[][..]),
+            (joined.replace("ActiveActive", "Standby"), &["spec.sites.mode"]),
+            ("replicasPerShard: 1".to_owned(), &["spec.sites.mode"]),
+            (joined.replace("self: eu", "self: ap"), &["spec.sites.self"]),
+            (format!("{ALONE}, keyGroups: [{{prefix: a}}]"), &["spec.keyGroups"]),
+            (format!("{ALONE}, config: {{databases: 4}}"), &["spec.config.databases"]),
+        ] {
+            let (one, other) = (cluster(ALONE).spec, cluster(&other).spec);
+            assert_eq!(fields(&active_active_refusals(&one, &other)), wrong);
+            assert_eq!(fields(&active_active_refusals(&other, &one)), wrong);
+        }
+    }
+}
