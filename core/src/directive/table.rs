@@ -341,6 +341,8 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("kv-site", Kind::Text, "", "The name of this site; spec.sites.self decides.").operator(),
     directive("kv-site-primary", Kind::Text, "", "The site that is to take writes; spec.sites.primary decides.").operator(),
     directive("kv-site-force-epoch", Kind::Integer { min: 0, max: 1_000_000_000 }, "0", "The site epoch that this site may begin without the other; spec.sites.forceEpoch decides.").operator(),
+    directive("kv-site-mode", Kind::Text, "", "active-active if all sites take writes; spec.sites.mode decides.").operator(),
+    directive("kv-site-peers", Kind::Text, "", "The other active-active sites, separated by commas; spec.sites.peers decides.").operator(),
     directive("kv-source-ca", Kind::Secret, "", "PEM text of the authorities that sign the certificate of the source (spec.source.tls).").operator(),
     directive("kv-source-cert", Kind::Secret, "", "PEM text of the certificate that the node shows the source.").operator(),
     directive("kv-source-key", Kind::Secret, "", "PEM text of that certificate's key.").operator(),

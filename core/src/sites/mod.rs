@@ -43,6 +43,15 @@ use crate::backup::orders::Problem;
 /// The directives by which the operator tells nodes of `spec.sites`: `self`, `primary` and `forceEpoch`.
 pub const DIRECTIVES: [&str; 3] = ["kv-site", "kv-site-primary", "kv-site-force-epoch"];
 
+/// The directive for `spec.sites.mode`. Any value but [`ACTIVE_ACTIVE`] means a primary and a standby.
+pub const MODE_DIRECTIVE: &str = "kv-site-mode";
+
+/// The value of [`MODE_DIRECTIVE`] by which all sites take writes.
+pub const ACTIVE_ACTIVE: &str = "active-active";
+
+/// The directive with the names of the other active-active sites, separated by commas.
+pub const PEERS_DIRECTIVE: &str = "kv-site-peers";
+
 /// The most bytes of the stream in one answer. Clients wait while they are copied.
 pub const PIECE: usize = 256 * 1024;
 

@@ -1,0 +1,108 @@
+//! The messages between the link of an active-active site and the masters of all sites.
+//!
+//! The link only reads at other sites, and changes only its own. It keeps nothing: masters check each update themselves, so a wrong
+//! position costs time and no data. `site` is the name of the site that asks, and `term` a [`State::term`].
+//!
+//! | request at another site, as a user with `+sitesync` | answer |
+//! |---|---|
+//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | as for a [standby](kv_core::sites) |
+//! | `SITESYNC STATE uid shard` | a [`State`] |
+//! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream from `offset` on |
+//! | `SITESYNC CONTEXTS uid shard site` | a [`State`], and a command with the [context](crate::Update::Context) of each slot |
+//! | `SITESYNC COPY uid shard site wanted` | the first of the wanted slots, and their [copies](crate::SlotCopy) |
+//!
+//! The bytes are compressed by zstd.
+//!
+//! | request at the own site, as the control user | answer |
+//! |---|---|
+//! | `KV SITE STATE uid shard` | a [`State`] |
+//! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the rest is applied in one transaction |
+//! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
+//! | `KV SITE MERGE uid shard term copies` | `OK` |
+//! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
+//! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |
+//! | `KV SITE CONFLICTS uid shard` | the recent [`Conflict`]s, the latest first |
+
+use std::collections::BTreeMap;
+
+use kv_core::backup::stream::Head;
+use kv_core::id::ClusterUid;
+use kv_core::key_groups::KeyGroups;
+use kv_core::slot::SlotSet;
+use serde::{Deserialize, Serialize};
+
+use crate::Origin;
+
+/// The name of the command that carries an [`Update`](crate::Update) in a stream.
+pub const COMMAND: &str = "CRDT";
+
+/// The most sites.
+pub const MOST_SITES: usize = 5;
+
+/// The state of a master that has its lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct State {
+    /// Its cluster.
+    pub uid: ClusterUid,
+    /// Its shard.
+    pub shard: u16,
+    /// The name of its site.
+    pub site: String,
+    /// The site that writes the types that do not merge.
+    pub primary: String,
+    /// The names of the other sites.
+    pub peers: Vec<String>,
+    /// False if the shard had keys before it was to be active-active. It then takes no part.
+    pub is_active: bool,
+    /// Changes when the shard may have lost writes, or has other slots.
+    pub term: String,
+    /// The origin of its writes.
+    pub origin: Origin,
+    /// Its slots.
+    pub slots: SlotSet,
+    /// Its key groups.
+    pub groups: KeyGroups,
+    /// How many databases it has.
+    pub databases: usize,
+    /// Its stream.
+    pub head: Head,
+    /// For each site that reads the stream, the offset from which it has asked to keep it.
+    pub kept: BTreeMap<String, u64>,
+    /// Its clock, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// The earliest time in [`Heard::sites`]; 0 while a peer is missing there.
+    pub heard_ms: u64,
+    /// The digest of its libraries of functions.
+    pub libraries_digest: String,
+    /// The digest of its table of users.
+    pub users_digest: String,
+}
+
+/// How far the sites have each other's writes. Times are milliseconds since 1970, by the clock of the site that wrote.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Heard {
+    /// For each peer, up to when this site has its writes. A key that expired before all of these was not prolonged in time.
+    pub sites: BTreeMap<String, u64>,
+    /// Up to when all sites have all writes, and this site has what they wrote before they had them; 0 if that is not known.
+    pub settled_ms: u64,
+}
+
+/// A write that lost against one that it did not know of.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Conflict {
+    /// When this site noticed it, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The database.
+    pub db: usize,
+    /// The key: its first 256 bytes, with those escaped that are no printable ASCII.
+    pub key: String,
+    /// The field or member, in the same form.
+    pub element: Option<String>,
+    /// The writes were of different types, and not of different values.
+    pub is_of_types: bool,
+    /// The write that this site had before is the one that lost.
+    pub lost_here: bool,
+}
