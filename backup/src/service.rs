@@ -41,8 +41,8 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
         tasks.spawn(record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
         tasks.spawn(drill::keep(Arc::clone(&state), backup));
     }
-    if let Some(peer) = settings.peer {
-        tasks.spawn(sites::keep(Arc::clone(&state), Arc::clone(&nodes), peer));
+    if let Some(link) = settings.sites {
+        tasks.spawn(sites::keep(Arc::clone(&state), Arc::clone(&nodes), link));
     }
     if let Some(restore) = settings.restore {
         tasks.spawn(restore::cluster::keep(state, Arc::clone(&nodes), restore));

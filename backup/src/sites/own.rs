@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_core::backup::orders::Problem;
-use kv_core::sites::{Batch, Loss, Order, Status};
+use kv_core::sites::{Batch, Loss, Order};
 use kv_core::users::Table;
-use kv_wire::Command;
+use kv_wire::{Command, Reply};
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::masters::Told;
 use crate::error::{Error, Result};
-use crate::nodes::{Master, Nodes, TIMEOUT};
+use crate::nodes::{Link, Master, Nodes, TIMEOUT};
 
 /// For how long a batch is offered to a master that holds writes. A mark of a backup and the end of a move take less.
 const HELD: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ impl OwnMaster {
         Self { nodes, master: Master::new(shard) }
     }
 
-    fn command(&self, word: &str) -> Command {
+    pub(super) fn command(&self, word: &str) -> Command {
         self.nodes.command_of("KV SITE", word, self.master.shard)
     }
 
@@ -41,8 +42,8 @@ impl OwnMaster {
         self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await
     }
 
-    pub(super) async fn status(&mut self) -> Result<Status> {
-        self.master.ask(&self.nodes, &self.command("STATUS")).await
+    pub(super) async fn status<T: Told>(&mut self) -> Result<T> {
+        self.master.ask(&self.nodes, &self.command(T::WORD)).await
     }
 
     pub(super) async fn enter(&mut self, order: &Order) -> Result<()> {
@@ -69,17 +70,27 @@ impl OwnMaster {
 
     /// After a failure the batch may have been applied all the same. The master's status tells.
     pub(super) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
-        let (mut command, began) = (self.command("APPLY"), Instant::now());
-        command.bytes(&json(batch)).bytes(commands);
-        let limit = TIMEOUT + Duration::from_secs((commands.len() / BYTES_PER_SECOND) as u64);
+        let mut command = self.command("APPLY");
+        self.offer(command.bytes(&json(batch)).bytes(commands), commands.len(), |_, _| Ok(())).await
+    }
+
+    /// Sends a command with so many bytes of data, and again while writes are held.
+    pub(super) async fn offer<T>(
+        &mut self,
+        command: &Command,
+        bytes: usize,
+        read: impl Fn(&Link, Reply) -> Result<T>,
+    ) -> Result<T> {
+        let (began, limit) =
+            (Instant::now(), TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND) as u64));
         loop {
-            match self.tell(&command, limit).await {
+            match self.master.call_within(&self.nodes, command, limit, &read).await {
                 Err(Error::Node { why, .. }) if why.starts_with("TRYAGAIN") && began.elapsed() < HELD => {
                     sleep(Duration::from_millis(10)).await;
                 }
                 Err(Error::Node { node, why }) if why.starts_with("OOM") => {
                     let message = format!(
-                        "{node} has no memory for the data of the primary, and a standby evicts nothing; raise maxmemory or the limit of \
+                        "{node} has no memory for the data of the other site, and evicts nothing; raise maxmemory or the limit of \
                          memory, or add shards"
                     );
                     return Err(Error::Sites(Problem { reason: "NoRoomForData".to_owned(), message }));

@@ -1,4 +1,4 @@
-//! Requests to the other site. One address leads to all its masters, and the nodes that it has named stand in for that address.
+//! Requests to another site. One address leads to all its masters, and the nodes that it has named stand in for that address.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -10,9 +10,10 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kv_core::backup::orders::Problem;
 use kv_core::backup::stream::SnapshotStart;
-use kv_core::sites::{Masters, PIECE, PeerSettings, Status};
+use kv_core::sites::{Masters, PIECE, PeerSettings};
 use kv_core::slot::SlotSet;
 use kv_core::users::{DEFAULT, Table};
+use kv_crdt::protocol::State;
 use kv_tls::{Authorities, Purpose, Servers};
 use kv_wire::client::{self, Client, Options};
 use kv_wire::{Command, Reply};
@@ -23,6 +24,7 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::Link;
+use super::masters::Told;
 use super::own::json;
 use crate::error::{Error, Result};
 use crate::state::lock;
@@ -33,8 +35,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for pieces of a stream or a snapshot, on a slow line.
 const TRANSFER: Duration = Duration::from_secs(10);
 
-/// The longest answer, such as all libraries.
-const MOST_BYTES: usize = 64 << 20;
+/// The time for the copy of a slot, which comes whole.
+const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
+
+/// The longest answer, such as that copy. It is the longest argument that a node takes by default.
+const MOST_BYTES: usize = 512 << 20;
+
+/// The pause when a master has nothing more that is confirmed: after writes, and while there are none.
+pub(super) const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
 
 /// How many pieces are asked for at once. So a round trip of 100 ms carries 20 MB a second for each shard.
 pub(super) const IN_FLIGHT: usize = 8;
@@ -96,6 +104,13 @@ impl Peer {
                 "does not let the user of spec.sites.peers run SITESYNC; give it +sitesync",
             ),
             "NOSITES" => self.error("PeerHasNoSites", "has no spec.sites; add it there"),
+            "WRONGMODE" => self.error("ModeDiffers", "has another spec.sites.mode; all sites need the same"),
+            "NOPEER" => {
+                self.error("PeersDiffer", "does not have this site in spec.sites.peers; add it there")
+            }
+            _ if refusal.starts_with("ERR syntax error") => {
+                self.error("PeerTooOld", "does not know this mode; update its spec.image")
+            }
             _ if refusal.starts_with("ERR unknown command") => self
                 .error("PeerTooOld", "does not know SITESYNC; update its spec.image to a release with sites"),
             _ => self.unreachable(format_args!(
@@ -223,6 +238,13 @@ impl PeerMaster {
         command
     }
 
+    /// The same for a command that names the site that asks.
+    fn command_of(&self, word: &str, site: &str) -> Command {
+        let mut command = self.command(word);
+        command.arg(site);
+        command
+    }
+
     /// Sends commands without waiting in between. Returns the replies up to the first failure, and fails if there is none.
     async fn call_all(&mut self, commands: &[Command], limit: Duration) -> Result<Vec<Reply>> {
         let peer = &self.link.peer;
@@ -259,8 +281,8 @@ impl PeerMaster {
         self.link.peer.parse(&json)
     }
 
-    pub(super) async fn status(&mut self) -> Result<Status> {
-        self.ask(self.command("STATUS"), TIMEOUT).await
+    pub(super) async fn status<T: Told>(&mut self) -> Result<T> {
+        self.ask(self.command(T::WORD), TIMEOUT).await
     }
 
     pub(super) async fn libraries(&mut self) -> Result<Vec<u8>> {
@@ -271,30 +293,63 @@ impl PeerMaster {
         self.ask(self.command("USERS"), TRANSFER).await
     }
 
-    /// Up to `count` pieces of the stream that follow each other, each with the state of the master. It keeps its stream from `kept` on.
-    pub(super) async fn read(
+    /// Pieces of the stream that follow each other, each with the state of the master. As many are asked for as reach to `confirmed`. The
+    /// master keeps its stream from `kept` on. An active-active site gives its name.
+    pub(super) async fn read<T: Told>(
         &mut self,
+        site: Option<&str>,
         (replid, offset): (&str, u64),
         kept: u64,
-        count: usize,
-    ) -> Result<Vec<(Status, Vec<u8>)>> {
-        let read = |index: usize| {
-            let mut command = self.command("READ");
-            command.arg(replid).arg(offset + (index * PIECE) as u64).arg(kept);
+        confirmed: u64,
+    ) -> Result<Vec<(T, Vec<u8>)>> {
+        let count = (confirmed.saturating_sub(offset) / PIECE as u64 + 1).min(IN_FLIGHT as u64);
+        let read = |index: u64| {
+            let mut command =
+                site.map_or_else(|| self.command("READ"), |site| self.command_of("UPDATES", site));
+            command.arg(replid).arg(offset + index * PIECE as u64).arg(kept);
             command
         };
         let (commands, mut pieces) = ((0..count).map(read).collect::<Vec<_>>(), Vec::new());
         for reply in self.call_all(&commands, if count > 1 { TRANSFER } else { TRANSFER / 2 }).await? {
-            let (peer, value) = (&self.link.peer, reply.value());
-            let bytes =
-                zstd::bulk::decompress(value.at(1).bytes(), PIECE).map_err(|why| peer.unreachable(why))?;
-            let is_last = bytes.len() < PIECE;
-            pieces.push((peer.parse(value.at(0).bytes())?, bytes));
+            let piece = self.unpack(&reply, PIECE)?;
+            let is_last = piece.1.len() < PIECE;
+            pieces.push(piece);
             if is_last {
                 break;
             }
         }
         Ok(pieces)
+    }
+
+    /// The two parts of a reply: JSON, and at most so many bytes, which come compressed.
+    fn unpack<T: DeserializeOwned>(&self, reply: &Reply, most: usize) -> Result<(T, Vec<u8>)> {
+        let (peer, value) = (&self.link.peer, reply.value());
+        let packed = value.at(1).bytes();
+        // Room for the longest answer would be wasted on most.
+        let length = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
+        let room =
+            length.and_then(|length| usize::try_from(length).ok()).map_or(most, |length| length.min(most));
+        let bytes = zstd::bulk::decompress(packed, room).map_err(|why| peer.unreachable(why))?;
+        Ok((peer.parse(value.at(0).bytes())?, bytes))
+    }
+
+    /// The state of an active-active master, and commands with the contexts that its slots have then.
+    pub(super) async fn contexts(&mut self, site: &str) -> Result<(State, Vec<u8>)> {
+        let replies = self.call_all(&[self.command_of("CONTEXTS", site)], TRANSFER).await?;
+        let reply = replies.first().ok_or_else(|| self.link.peer.unreachable("it does not answer"))?;
+        self.unpack(reply, MOST_BYTES)
+    }
+
+    /// For the first of these requests at least: the slots that the answer covers, and their copies.
+    pub(super) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<(SlotSet, Vec<u8>)>> {
+        let copy = |wanted: &Vec<u8>| {
+            let mut command = self.command_of("COPY", site);
+            command.bytes(wanted);
+            command
+        };
+        let commands: Vec<_> = wanted.iter().map(copy).collect();
+        let replies = self.call_all(&commands, LONGEST_TRANSFER).await?;
+        replies.iter().map(|reply| self.unpack(reply, MOST_BYTES)).collect()
     }
 
     pub(super) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {

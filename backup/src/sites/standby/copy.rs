@@ -22,8 +22,8 @@ use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 
 use super::follow::Follower;
-use super::own::OwnMaster;
 use crate::error::{Error, Result};
+use crate::sites::own::OwnMaster;
 
 /// About how many old keys one transaction deletes, unless a slot has more. They may be many more than the new ones.
 const OLD_KEYS: u64 = 2000;
@@ -142,7 +142,7 @@ impl Writer<'_> {
 impl Follower {
     /// Copies slots. `kept` is the offset from which other slots follow the stream, if any do.
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
-        let (before, standby) = (self.source.status().await?, self.ask_targets(slots).await?);
+        let (before, standby) = (self.source.status::<Status>().await?, self.ask_targets(slots).await?);
         let (scratch, began) = (self.link.state.settings.scratch.clone(), Instant::now());
         let start = self.source.begin_snapshot(slots).await?;
         let mut snapshot = tempfile::tempfile_in(&scratch).map_err(Error::file(&scratch))?;
@@ -203,8 +203,10 @@ impl Follower {
         let position = Position { replid: start.replid.clone(), ..before.position(start.offset, start.db) };
         let began = Instant::now();
         while began.elapsed() < CONFIRMING {
-            let read =
-                self.source.read((&start.replid, start.offset), kept.unwrap_or(start.offset), 1).await?;
+            let read = self
+                .source
+                .read::<Status>(None, (&start.replid, start.offset), kept.unwrap_or(start.offset), 0)
+                .await?;
             match read.into_iter().next().filter(|(now, _)| self.is_source(now) && now.continues(&position)) {
                 Some((now, _)) if now.head.confirmed >= start.offset => return Ok(now),
                 Some(_) => sleep(Duration::from_millis(10)).await,

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::sites::{Reach, Status, has_all, is_whole};
 
-/// The most states that wait. Beyond that every second one is dropped.
-const MOST_SAMPLES: usize = 64;
+use crate::sites::samples::Samples;
 
 /// A state of the primary.
 struct Sample {
@@ -19,7 +18,7 @@ struct Sample {
 
 #[derive(Default)]
 pub(super) struct Lag {
-    samples: Vec<Sample>,
+    samples: Samples<Sample>,
     /// When the newest state was, that the standby is known to have.
     reached: Option<Instant>,
     /// Its time by the primary's clock, until the shards are told.
@@ -33,23 +32,13 @@ impl Lag {
         else {
             return;
         };
-        if self.samples.len() >= MOST_SAMPLES {
-            let mut keeps = false;
-            self.samples.retain(|_| {
-                keeps = !keeps;
-                keeps
-            });
-        }
         let ends = primary.iter().map(|master| master.reach(master.head.end)).collect();
         self.samples.push(Sample { ends, time_ms, asked });
     }
 
     /// Looks which of those states the standby has.
     pub(super) fn compare(&mut self, standby: &[Status]) {
-        let Some(newest) = self.samples.iter().rposition(|sample| has_all(standby, &sample.ends)) else {
-            return;
-        };
-        if let Some(sample) = self.samples.drain(..=newest).next_back() {
+        if let Some(sample) = self.samples.take(|sample| has_all(standby, &sample.ends)) {
             (self.reached, self.news) = (Some(sample.asked), Some(sample.time_ms));
         }
     }

@@ -4,19 +4,17 @@
 //! A command that cannot be applied slot by slot, such as a flush, ends the lanes of its slots before it. Those slots are then copied anew.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
 use std::sync::LazyLock;
 
 use kv_core::sites::{Batch, Hindrance, Place, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
 use kv_data::command::{Args, COMMANDS, KeySpec};
-use kv_data::resp::{Limits, Parsed, Request, RequestParser, encode};
+use kv_data::resp::encode;
+
+use crate::sites::units::Units;
 
 /// The commands of a stream that change no data.
 const BESIDE: [&str; 6] = ["select", "ping", "replconf", "publish", "spublish", "script"];
-
-/// The most bytes of one transaction that wait for its end. The slots of a longer one are copied instead.
-pub(super) const MOST_WAITING: usize = 64 << 20;
 
 static KEYS: LazyLock<HashMap<&[u8], KeySpecs, foldhash::fast::RandomState>> =
     LazyLock::new(|| COMMANDS.iter().copied().flatten().map(|spec| (spec.name.as_bytes(), spec)).collect());
@@ -59,7 +57,7 @@ pub(super) struct Router {
     /// The point up to which the stream was routed.
     at: Position,
     /// The bytes behind it: the beginning of a command or a transaction.
-    waiting: Vec<u8>,
+    units: Units,
     /// The slots that must be copied.
     stale: SlotSet,
 }
@@ -99,12 +97,12 @@ impl Router {
             || source.position(source.head.end, 0),
             |first| Position { data_offset: first.data_offset, ..source.position(first.offset, first.db) },
         );
-        Ok(Self { epoch, source: source.clone(), lanes, at, waiting: Vec::new(), stale })
+        Ok(Self { epoch, source: source.clone(), lanes, at, units: Units::default(), stale })
     }
 
     /// The offset of the next bytes to read; `None` if no slot follows the stream.
     pub(super) fn next_offset(&self) -> Option<u64> {
-        (!self.lanes.is_empty()).then_some(self.at.offset + self.waiting.len() as u64)
+        (!self.lanes.is_empty()).then_some(self.at.offset + self.units.waiting())
     }
 
     /// The offset from which a new router would read.
@@ -129,51 +127,19 @@ impl Router {
 
     /// Routes the next bytes of the stream. The parcels of a shard must be applied in order, and a failure ends this router.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Vec<Parcel> {
-        let mut input = std::mem::take(&mut self.waiting);
-        input.extend_from_slice(bytes);
-        let (mut parser, mut request) = (RequestParser::default(), Request::default());
-        let (mut parcels, mut boxes) = (Vec::new(), BTreeMap::new());
-        // A unit is a command, or a transaction.
-        let (mut unit, mut words) = (Vec::<(Range<usize>, Range<usize>)>::new(), Vec::new());
-        let (mut routed, mut start, mut is_open) = (0, 0, false);
-        let is_broken = loop {
-            match parser.parse(&input, start, &Limits::trusted(u32::MAX as usize), &mut request) {
-                Ok(Parsed::Complete) => {}
-                Ok(_) => break input.len() - routed > MOST_WAITING,
-                Err(_) => break true,
+        let (mut parcels, mut boxes, mut units) =
+            (Vec::new(), BTreeMap::new(), std::mem::take(&mut self.units));
+        let goes_on = units.take(bytes, |unit| {
+            self.route(unit.commands(), &mut boxes, &mut parcels);
+            self.at.offset += unit.length;
+            if unit.commands().any(|(args, _)| !is_beside(args)) {
+                self.at.data_offset = self.at.offset;
             }
-            let first = words.len();
-            words.extend(request.args.iter().filter_map(|word| input.get(word.clone())));
-            let args = Args::new(words.get(first..).unwrap_or_default());
-            if args.is(0, "multi") || args.is(0, "exec") {
-                is_open = args.is(0, "multi");
-            } else if args.len() > 0 {
-                unit.push((first..words.len(), start..request.end));
-            }
-            start = request.end;
-            if !is_open {
-                let commands = unit.iter().map(|(of, bytes)| {
-                    (
-                        Args::new(words.get(of.clone()).unwrap_or_default()),
-                        input.get(bytes.clone()).unwrap_or_default(),
-                    )
-                });
-                let has_data = commands.clone().any(|(args, _)| !is_beside(args));
-                self.route(commands, &mut boxes, &mut parcels);
-                self.at.offset += (start - std::mem::replace(&mut routed, start)) as u64;
-                if has_data {
-                    self.at.data_offset = self.at.offset;
-                }
-                unit.clear();
-                words.clear();
-            }
-        };
+        });
+        self.units = units;
         self.seal(&mut boxes, &mut parcels);
-        if is_broken {
+        if !goes_on {
             self.end(&SlotSet::all());
-        } else {
-            input.drain(..routed);
-            self.waiting = input;
         }
         parcels
     }

@@ -9,14 +9,12 @@ use kv_core::sites::{PIECE, SiteRole, Stage, Status};
 use kv_core::slot::SlotSet;
 use tokio::time::sleep;
 
-use super::own::OwnMaster;
-use super::peer::{IN_FLIGHT, PeerMaster};
 use super::route::{Parcel, Router};
-use super::{Link, Part};
 use crate::error::{Error, Result};
-
-/// The pause when the master has nothing more that is confirmed: after writes, and while there are none.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(50));
+use crate::sites::Link;
+use crate::sites::own::OwnMaster;
+use crate::sites::peer::{PAUSES, PeerMaster};
+use crate::sites::problems::Part;
 
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_millis(100);
@@ -48,7 +46,7 @@ pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
     let mut follower = Follower { link, stage, source, targets: BTreeMap::new(), last: None, next_copy };
     loop {
         let outcome = follower.run().await;
-        follower.link.note(Part::Stream(shard), outcome.as_ref().err());
+        follower.link.problems.note(Part::Stream(shard), outcome.as_ref().err());
         if outcome.is_err() {
             sleep(RETRY).await;
         }
@@ -83,13 +81,13 @@ impl Follower {
         let mut router = Router::new(self.stage.epoch, &source, &standby)?;
         let is_caught_up = self.stream(&mut router, &source).await?;
         if router.stale().is_empty() {
-            self.link.note(Part::Copy(source.shard), None);
+            self.link.problems.note(Part::Copy(source.shard), None);
         } else if is_caught_up && self.next_copy.0 <= Instant::now() {
             let link = Arc::clone(&self.link);
             let Ok(_turn) = link.copies.try_acquire() else { return Ok(()) };
             self.last = None;
             let outcome = self.copy(router.stale(), router.next_offset().map(|_| router.routed())).await;
-            link.note(Part::Copy(source.shard), outcome.as_ref().err());
+            link.problems.note(Part::Copy(source.shard), outcome.as_ref().err());
             let rest = if outcome.is_ok() { RETRY } else { (self.next_copy.1 * 2).min(LONGEST_REST) };
             self.next_copy = (Instant::now() + rest, rest);
         }
@@ -105,7 +103,7 @@ impl Follower {
         let mut master =
             |shard| before.remove(&shard).unwrap_or_else(|| OwnMaster::new(Arc::clone(nodes), shard));
         self.targets = configs.map(|config| (config.shard, master(config.shard))).collect();
-        let mut all: Vec<_> = join_all(self.targets.values_mut().map(OwnMaster::status))
+        let mut all: Vec<_> = join_all(self.targets.values_mut().map(OwnMaster::status::<Status>))
             .await
             .into_iter()
             .collect::<Result<_>>()?;
@@ -118,12 +116,8 @@ impl Follower {
     async fn stream(&mut self, router: &mut Router, source: &Status) -> Result<bool> {
         let (began, mut confirmed) = (Instant::now(), source.head.confirmed);
         while let Some(offset) = router.next_offset() {
-            let count = usize::try_from(confirmed.saturating_sub(offset))
-                .map_or(IN_FLIGHT, |bytes| bytes / PIECE + 1);
-            let pieces = self
-                .source
-                .read((&source.head.replid, offset), router.routed(), count.min(IN_FLIGHT))
-                .await?;
+            let at = (source.head.replid.as_str(), offset);
+            let pieces = self.source.read::<Status>(None, at, router.routed(), confirmed).await?;
             let mut length = 0;
             for (status, bytes) in pieces {
                 if !self.is_source(&status) || !router.fits(&status) {
@@ -136,7 +130,7 @@ impl Follower {
                 self.deliver(router.take(&bytes)).await?;
                 self.last = Some(status);
             }
-            self.link.note(Part::Stream(source.shard), None);
+            self.link.problems.note(Part::Stream(source.shard), None);
             let is_at_end = length < PIECE;
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;

@@ -1,0 +1,237 @@
+//! Follows one shard of another site. Each run starts from what the masters of both sites say, so any change or failure just begins another.
+//!
+//! Masters skip what they have, and name the slots in which they lack something. So a run may begin anywhere: too early costs a second
+//! reading, and too late a merge. The contexts of the source reveal the gaps that no later write does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kv_core::sites::PIECE;
+use kv_core::slot::SlotSet;
+use kv_crdt::protocol::State;
+use tokio::time::sleep;
+
+use super::judge::{self, Reached};
+use super::sort::{Target, sort};
+use super::{Source, command};
+use crate::error::Result;
+use crate::sites::masters::OwnMasters;
+use crate::sites::peer::{PAUSES, PeerMaster};
+use crate::sites::problems::Part;
+use crate::sites::samples::Samples;
+use crate::sites::units::Units;
+use crate::state::lock;
+
+/// The least and the most of the pause after a failure.
+const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// A new run reads at least so much of the stream again. A failover here may have lost it.
+const TRAIL: Duration = Duration::from_secs(2);
+
+/// How often the contexts are compared within a run.
+const COMPARING: Duration = Duration::from_secs(60);
+
+/// For how long a stream that is not caught up with may keep merges waiting.
+const TURN: Duration = Duration::from_secs(1);
+
+pub(super) struct Follower {
+    pub source: Arc<Source>,
+    shard: u16,
+    pub master: PeerMaster,
+    pub own: OwnMasters,
+    /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
+    position: Option<(String, u64, u64)>,
+    rest: Duration,
+}
+
+/// What holds while no master changes.
+pub(super) struct Run {
+    source: State,
+    /// The name of this site.
+    pub site: String,
+    /// The own masters that share slots with the source. The next two have an entry for each.
+    pub own: Vec<State>,
+    targets: Vec<Target>,
+    pub behind: Vec<SlotSet>,
+    /// How many slots one request for copies names.
+    pub width: usize,
+    /// How many slots were merged since none was behind.
+    pub merged: usize,
+}
+
+/// Follows a shard for ever.
+pub(super) async fn keep(source: Arc<Source>, shard: u16) {
+    let link = Arc::clone(&source.link);
+    let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), OwnMasters::new(Arc::clone(&link.nodes)));
+    let mut follower = Follower { source, shard, master, own, position: None, rest: RETRY.0 };
+    loop {
+        let outcome = match follower.begin().await {
+            Ok(Some(run)) => follower.follow(run).await,
+            // The other tasks say why, if a user has to know.
+            outcome => outcome.map(drop),
+        };
+        link.problems.note(Part::Stream(shard), outcome.as_ref().err());
+        follower.rest = if outcome.is_ok() { RETRY.0 } else { (follower.rest * 3 / 2).min(RETRY.1) };
+        sleep(follower.rest).await;
+    }
+}
+
+impl Follower {
+    /// `None` if the shard cannot be followed now. If an own master fails, all wait: the source would drop what that one lacks.
+    async fn begin(&mut self) -> Result<Option<Run>> {
+        let source: State = self.master.status().await?;
+        let shares = |master: &&State| !master.slots.is_disjoint(&source.slots);
+        let own: Vec<_> = self.source.own().iter().filter(shares).cloned().collect();
+        let target = |master: &State| Target {
+            slots: master.slots.clone().intersection(&source.slots),
+            origin: master.origin,
+        };
+        let targets: Vec<_> = own.iter().map(target).collect();
+        if source.slots.is_empty() {
+            lock(&self.source.progress).remove(&self.shard);
+        }
+        let fits = targets.iter().map(|one| one.slots.len()).sum::<usize>() == source.slots.len()
+            && judge::check(&own, std::slice::from_ref(&source), self.source.name()).is_ok();
+        let Some(site) = own.first().filter(|_| fits).map(|master| master.site.clone()) else {
+            return Ok(None);
+        };
+
+        // Only these offsets are known to lie between two commands.
+        let head = &source.head;
+        let known =
+            self.position.iter().flat_map(|(replid, kept, applied)| [(replid, *kept), (replid, *applied)]);
+        let mut offsets = known.chain(source.kept.get(&site).map(|kept| (&head.replid, *kept)));
+        let offset = offsets
+            .find(|(replid, offset)| head.continues(replid, *offset))
+            .map_or(head.end, |(_, offset)| offset);
+        self.position = Some((head.replid.clone(), offset, offset));
+        let behind = vec![SlotSet::default(); own.len()];
+        Ok(Some(Run { source, site, own, targets, behind, width: super::merge::WIDTHS.1, merged: 0 }))
+    }
+
+    /// Applies the stream and merges what is behind, until a master changes.
+    async fn follow(&mut self, mut run: Run) -> Result<()> {
+        let Some((replid, mut kept, mut applied)) = self.position.clone() else { return Ok(()) };
+        let terms: BTreeMap<_, _> =
+            run.own.iter().map(|master| (master.shard, master.term.clone())).collect();
+        let (mut units, mut samples, mut confirmed) =
+            (Units::default(), Samples::default(), run.source.head.confirmed);
+        let (mut trail, mut last_turn) = ((Instant::now(), kept), Instant::now());
+        // When the contexts were last asked for, and those that wait for the stream to reach their offset.
+        let (mut asked_contexts, mut contexts, mut has_compared) = (None::<Instant>, None, false);
+        while judge::has_terms(&self.source.own(), &terms) {
+            let (asked, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
+            let pieces =
+                self.master.read::<State>(Some(&run.site), (&replid, offset), kept, confirmed).await?;
+            for (state, bytes) in pieces {
+                if !run.is_source(&state) || !state.head.continues(&replid, offset) {
+                    return Ok(());
+                }
+                if !self.deliver(&mut run, &mut units, &bytes).await? {
+                    tracing::info!(
+                        "sites: a long transaction of {} is skipped, and its slots are merged",
+                        self.source.name()
+                    );
+                    self.position = Some((replid, state.head.end, state.head.end));
+                    return Ok(());
+                }
+                (confirmed, length, offset) =
+                    (state.head.confirmed, bytes.len(), offset + bytes.len() as u64);
+                applied = offset - units.waiting();
+                self.position = Some((replid.clone(), kept, applied));
+                samples.push((
+                    state.head.end,
+                    Reached { asked, now_ms: state.now_ms, heard_ms: state.heard_ms },
+                ));
+            }
+            if trail.0.elapsed() >= TRAIL {
+                kept = std::mem::replace(&mut trail, (Instant::now(), applied)).1;
+            }
+
+            if contexts.is_none() && asked_contexts.is_none_or(|asked| asked.elapsed() >= COMPARING) {
+                let (state, bytes) = self.master.contexts(&run.site).await?;
+                if !run.is_source(&state) {
+                    return Ok(());
+                }
+                (asked_contexts, contexts) = (Some(Instant::now()), Some((state.head.end, bytes)));
+            }
+            if let Some((_, bytes)) = contexts.take_if(|(end, _)| *end <= applied) {
+                let mut units = Units::default();
+                // Each batch holds up the clients of its master.
+                for piece in bytes.chunks(PIECE / 4) {
+                    self.deliver(&mut run, &mut units, piece).await?;
+                }
+                has_compared = true;
+            }
+
+            let (is_at_end, mut has_merged) = (length < PIECE, false);
+            if is_at_end || last_turn.elapsed() >= TURN {
+                has_merged = self.merge(&mut run).await?;
+                last_turn = Instant::now();
+            }
+            let behind = run.behind.iter().map(SlotSet::len).sum();
+            let reached =
+                (has_compared && behind == 0).then(|| samples.take(|(end, _)| *end <= applied)).flatten();
+            self.show(&run, &terms, behind, reached.map(|(_, reached)| reached));
+            if has_merged || (has_compared && behind == 0) {
+                self.source.link.problems.note(Part::Stream(self.shard), None);
+                self.rest = RETRY.0;
+            }
+            if is_at_end && !has_merged {
+                sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn show(&self, run: &Run, terms: &BTreeMap<u16, String>, behind: usize, reached: Option<Reached>) {
+        let mut all = lock(&self.source.progress);
+        let progress = all.entry(self.shard).or_default();
+        progress.behind = behind;
+        if reached.is_some() {
+            (progress.reached, progress.slots, progress.terms) =
+                (reached, run.source.slots.clone(), terms.clone());
+        }
+    }
+
+    /// Gives the own masters their updates among these next bytes. Returns false if the stream cannot be read any further.
+    async fn deliver(&mut self, run: &mut Run, units: &mut Units, bytes: &[u8]) -> Result<bool> {
+        let mut batches: Vec<_> =
+            run.own.iter().map(|state| (command(self.own.of(state.shard), "UPDATE", state), 0)).collect();
+        let goes_on = sort(units, bytes, &run.targets, |index, key, update| {
+            if let Some((batch, length)) = batches.get_mut(index) {
+                batch.bytes(key).bytes(update);
+                *length += key.len() + update.len();
+            }
+        });
+        let (own, batches) = (&run.own, &batches);
+        let deliveries = self.own.all.iter_mut().filter_map(|(shard, master)| {
+            let index = own.iter().position(|state| state.shard == *shard)?;
+            let (batch, length) = batches.get(index).filter(|(_, length)| *length > 0)?;
+            Some(async move {
+                (
+                    index,
+                    master
+                        .offer(batch, *length, |link, reply| link.parse::<SlotSet>(reply.value().bytes()))
+                        .await,
+                )
+            })
+        });
+        for (index, slots) in join_all(deliveries).await {
+            if let Some(behind) = run.behind.get_mut(index) {
+                *behind = slots?.union(behind);
+            }
+        }
+        Ok(goes_on)
+    }
+}
+
+impl Run {
+    /// Whether this is the master that the run began with, and it has the same slots and history.
+    fn is_source(&self, state: &State) -> bool {
+        (&state.uid, &state.term, &state.head.replid)
+            == (&self.source.uid, &self.source.term, &self.source.head.replid)
+    }
+}

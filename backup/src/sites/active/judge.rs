@@ -1,0 +1,169 @@
+//! Whether two active-active sites fit, and up to when one has the writes of the other. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use kv_core::sites::{Hindrance, Status, Wish, check_peer};
+use kv_core::slot::SlotSet;
+use kv_crdt::protocol::{Heard, State};
+
+use crate::sites::masters::is_whole;
+
+/// A state of another site, or of one of its shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Reached {
+    /// When it was asked for.
+    pub asked: Instant,
+    /// Its [`State::now_ms`] and [`State::heard_ms`].
+    pub now_ms: u64,
+    pub heard_ms: u64,
+}
+
+/// How far the follower of a shard is.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The number of slots that are behind.
+    pub behind: usize,
+    /// The newest state of that shard of which this site has all writes.
+    pub reached: Option<Reached>,
+    /// The slots of that state, and the terms of the own masters that have got them.
+    pub slots: SlotSet,
+    pub terms: BTreeMap<u16, String>,
+}
+
+/// Whether these masters still have these terms, and so all that they were given.
+pub(super) fn has_terms(own: &[State], terms: &BTreeMap<u16, String>) -> bool {
+    terms.iter().all(|(shard, term)| own.iter().any(|master| master.shard == *shard && master.term == *term))
+}
+
+/// The state of a site of which these masters have all writes, by the followers of its shards.
+pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Progress>) -> Option<Reached> {
+    let (mut slots, mut least) = (SlotSet::default(), None::<Reached>);
+    for progress in followers.filter(|one| !one.slots.is_empty() && has_terms(own, &one.terms)) {
+        let one = progress.reached?;
+        let other = least.unwrap_or(one);
+        slots = slots.union(&progress.slots);
+        least = Some(Reached {
+            asked: one.asked.min(other.asked),
+            now_ms: one.now_ms.min(other.now_ms),
+            heard_ms: one.heard_ms.min(other.heard_ms),
+        });
+    }
+    least.filter(|_| slots == SlotSet::all())
+}
+
+/// What the own masters are told, from what is [`reached`] of each peer.
+pub(super) fn heard(own: &[State], peers: &BTreeMap<String, Option<Reached>>) -> Heard {
+    let sites = peers.iter().filter_map(|(name, one)| Some((name.clone(), one.as_ref()?.now_ms))).collect();
+    // The nodes may know of a new peer before this program is started with it.
+    let named = own.iter().flat_map(|master| &master.peers).chain(peers.keys());
+    let settled =
+        named.map(|name| peers.get(name).copied().flatten().map_or(0, |one| one.now_ms.min(one.heard_ms)));
+    Heard { sites, settled_ms: settled.chain(own.iter().map(|master| master.now_ms)).min().unwrap_or(0) }
+}
+
+/// Fails if a master takes no part.
+pub(super) fn check_active(masters: &[State]) -> Result<(), Hindrance> {
+    let passive = masters.iter().find(|master| !master.is_active && !master.slots.is_empty());
+    passive.map_or(Ok(()), |master| Err(Hindrance::NotActive(master.site.clone())))
+}
+
+/// Checks that writes may come from these masters of the site that the spec calls `name`.
+pub(super) fn check(own: &[State], peer: &[State], name: &str) -> Result<(), Hindrance> {
+    let status = |state: &State| Status {
+        uid: state.uid.clone(),
+        wish: Wish { site: state.site.clone(), ..Wish::default() },
+        slots: state.slots.clone(),
+        groups: state.groups.clone(),
+        databases: state.databases,
+        ..Status::default()
+    };
+    let [ours, theirs] = [own, peer].map(|site| Vec::from_iter(site.iter().map(status)));
+    check_peer(&ours, &theirs, name).and(check_active(own)).and(check_active(peer))
+}
+
+/// Checks that two sites have the same sites, and the same primary. Writes go on if they have not.
+pub(super) fn check_specs(own: &[State], peer: &[State]) -> Result<(), Hindrance> {
+    let Some((own, peer)) = own.first().zip(peer.first()).filter(|_| is_whole(own) && is_whole(peer)) else {
+        return Ok(());
+    };
+    let [ours, theirs] = [own, peer].map(|master| {
+        let names: BTreeSet<_> = master.peers.iter().chain([&master.site]).map(String::as_str).collect();
+        Vec::from_iter(names).join(", ")
+    });
+    if ours != theirs {
+        Err(Hindrance::PeersDiffer(ours, peer.site.clone(), theirs))
+    } else if own.primary != peer.primary {
+        Err(Hindrance::PrimaryDiffers(own.primary.clone(), peer.primary.clone()))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::id::ClusterUid;
+    use kv_core::slot::even_share;
+
+    use super::*;
+
+    fn master(site: &str, peer: &str) -> State {
+        State {
+            uid: ClusterUid(site.into()),
+            site: site.into(),
+            primary: "eu".into(),
+            peers: vec![peer.into()],
+            is_active: true,
+            term: "t".into(),
+            slots: SlotSet::all(),
+            now_ms: 1000,
+            ..State::default()
+        }
+    }
+
+    #[test]
+    fn a_site_is_heard_once_all_its_slots_are_and_until_an_own_master_changes() {
+        let (own, asked) = ([master("eu", "us")], Instant::now());
+        let follower = |shard, now_ms, heard_ms| Progress {
+            reached: Some(Reached { asked, now_ms, heard_ms }),
+            slots: even_share(shard, 2),
+            terms: [(0, "t".to_owned())].into(),
+            behind: 0,
+        };
+        let followers = [follower(0, 70, 40), follower(1, 60, 50), Progress::default()];
+        let both = reached(&own, followers.iter());
+        assert_eq!(both, Some(Reached { asked, now_ms: 60, heard_ms: 40 }));
+        assert_eq!(reached(&own, followers.iter().skip(1)), None);
+        assert_eq!(reached(&[State { term: "u".into(), ..own[0].clone() }], followers.iter()), None);
+
+        let us = || ("us".to_owned(), both);
+        assert_eq!(heard(&own, &[us()].into()), Heard { sites: [("us".into(), 60)].into(), settled_ms: 40 });
+        assert_eq!(heard(&own, &[us(), ("ap".into(), None)].into()).settled_ms, 0);
+        assert_eq!(heard(&own, &BTreeMap::new()).settled_ms, 0, "the nodes have a peer that the link lacks");
+        assert_eq!(
+            heard(&[State { peers: Vec::new(), ..own[0].clone() }], &BTreeMap::new()).settled_ms,
+            1000
+        );
+    }
+
+    #[test]
+    fn sites_that_do_not_fit_get_a_reason() {
+        let (eu, us) = (master("eu", "us"), || master("us", "eu"));
+        let groups = serde_json::from_str(r#"[{"prefix":"a"}]"#).unwrap();
+        for (peer, reason) in [
+            (us(), None),
+            (eu.clone(), Some("PeerIsSelf")),
+            (State { site: "eu".into(), ..us() }, Some("SameName")),
+            (State { site: "ap".into(), ..us() }, Some("OtherName")),
+            (State { groups, ..us() }, Some("KeyGroupsDiffer")),
+            (State { databases: 2, ..us() }, Some("DatabasesDiffer")),
+            (State { is_active: false, ..us() }, Some("NotEmpty")),
+            (master("us", "ap"), Some("PeersDiffer")),
+            (State { primary: "us".into(), ..us() }, Some("PrimaryDiffers")),
+        ] {
+            let (own, peer) = ([eu.clone()], [peer]);
+            let found = check(&own, &peer, "us").and(check_specs(&own, &peer)).err();
+            assert_eq!(found.map(|one| one.problem().reason).as_deref(), reason);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The link of an active-active site. It brings the writes of all other sites here; their links bring ours there. The requests are
+//! those of [`kv_crdt::protocol`].
+//!
+//! One task asks the own masters, and tells them how far the site has heard the others. For each other site a task checks that it fits, takes
+//! over its users and libraries, and runs a follower for each of its shards. So a site that is away delays no other.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `follow`, `sort` | a shard's stream becomes batches of updates for the own shards |
+//! | `merge` | slots that are behind are merged with copies |
+//! | `judge` | whether two sites fit, and up to when one has the writes of the other |
+
+mod follow;
+mod judge;
+mod merge;
+mod sort;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kv_core::sites::{PeerReport, SiteReport};
+use kv_crdt::protocol::{Heard, State};
+use kv_wire::Command;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use self::judge::{Progress, Reached};
+use super::Link;
+use super::masters::{Followers, OwnMasters, PeerMasters, is_whole};
+use super::own::{OwnMaster, json};
+use super::problems::{Part, Problems};
+use crate::error::{Error, Result};
+use crate::nodes::Nodes;
+use crate::state::{self, lock};
+
+/// The pause between two questions to the own masters, and to those of another site.
+const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(500));
+
+/// How often the own masters are told what was heard.
+const TELLING: Duration = Duration::from_secs(1);
+
+/// Another site, and what its tasks share with that of this site.
+struct Source {
+    link: Arc<Link>,
+    /// What the own masters have last said. Those that fail are missing.
+    own: watch::Receiver<Arc<[State]>>,
+    /// By the shard of that site.
+    progress: Mutex<BTreeMap<u16, Progress>>,
+}
+
+impl Source {
+    fn own(&self) -> Arc<[State]> {
+        Arc::clone(&self.own.borrow())
+    }
+
+    fn name(&self) -> &String {
+        &self.link.peer.settings.name
+    }
+}
+
+/// A command that a master refuses unless it still has the term of this state.
+fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
+    let mut command = master.command(word);
+    command.arg(&state.term);
+    command
+}
+
+/// Runs the link for ever.
+pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
+    let publish = watch::Sender::default();
+    let source = |link| Arc::new(Source { link, own: publish.subscribe(), progress: Mutex::default() });
+    let sources: Vec<_> = links.into_iter().map(source).collect();
+    let reading =
+        sources.iter().map(async |source| tokio::join!(read(source), source.link.peer.follow_masters()));
+    tokio::join!(tend(&state, OwnMasters::new(nodes), &publish, &sources), join_all(reading));
+}
+
+/// Looks after this site.
+async fn tend(
+    state: &state::State,
+    mut masters: OwnMasters,
+    publish: &watch::Sender<Arc<[State]>>,
+    sources: &[Arc<Source>],
+) {
+    let (problems, mut told) = (Problems::default(), Instant::now());
+    // The lag of a site grows from here while nothing newer is known.
+    let mut newest = BTreeMap::new();
+    loop {
+        let own: Arc<[State]> = masters.ask(&problems).await.into();
+        publish.send_replace(Arc::clone(&own));
+        problems.note(Part::Sites, judge::check_active(&own).err().map(Error::from).as_ref());
+        let (mut peers, mut reached) = (BTreeMap::new(), BTreeMap::new());
+        for source in sources {
+            let (name, progress) = (source.name(), lock(&source.progress));
+            let now = judge::reached(&own, progress.values());
+            newest.extend(now.map(|now| (name, now.asked)));
+            reached.insert(name.clone(), now);
+            let report = PeerReport {
+                lag_ms: newest.get(name).map(|asked: &Instant| asked.elapsed().as_millis() as u64),
+                slots_to_copy: progress.values().map(|one| one.behind).sum(),
+                problem: source.link.problems.first(),
+            };
+            peers.insert(name.clone(), report);
+        }
+        let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
+        state.facts().report.sites =
+            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() });
+        if told.elapsed() >= TELLING {
+            told = Instant::now();
+            let failure = tell(&mut masters, &own, &reached).await.err();
+            problems.note(Part::Orders, failure.as_ref());
+        }
+        sleep(PERIODS.0).await;
+    }
+}
+
+async fn tell(
+    masters: &mut OwnMasters,
+    own: &[State],
+    reached: &BTreeMap<String, Option<Reached>>,
+) -> Result<()> {
+    let heard: Heard = judge::heard(own, reached);
+    let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
+        let mut command =
+            command(master, "HEARD", own.iter().find(|one| one.shard == *shard && one.is_active)?);
+        command.bytes(&json(&heard));
+        Some(async move { master.offer(&command, 0, |_, _| Ok(())).await })
+    });
+    join_all(telling).await.into_iter().collect()
+}
+
+/// Looks after another site.
+async fn read(source: &Arc<Source>) {
+    let (link, mut followers) = (&source.link, Followers::default());
+    let (mut masters, mut theirs) =
+        (OwnMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
+    loop {
+        let peer: Vec<State> = theirs.ask().await;
+        let own = source.own();
+        let fits = judge::check(&own, &peer, source.name());
+        let hindrance = fits.clone().and_then(|()| judge::check_specs(&own, &peer)).err();
+        link.problems.note(Part::Sites, hindrance.map(Error::from).as_ref());
+        followers.keep(link, Some((0, |shard| follow::keep(Arc::clone(source), shard))));
+        let shards = link.peer.shards();
+        lock(&source.progress).retain(|shard, _| shards.contains(shard));
+        let mut outcome = Ok(());
+        if fits.is_ok() && is_whole(&own) {
+            outcome = theirs.take_users(&mut masters, &own, &peer).await;
+            outcome = outcome.and(take_libraries(&mut masters, &mut theirs, &own, &peer).await);
+        }
+        link.problems.note(Part::Extras, outcome.err().as_ref());
+        sleep(if shards.is_empty() { PERIODS.0 } else { PERIODS.1 }).await;
+    }
+}
+
+/// Gives all own shards the libraries of the first shard of this site, if it is the primary.
+async fn take_libraries(
+    masters: &mut OwnMasters,
+    theirs: &mut PeerMasters,
+    own: &[State],
+    peer: &[State],
+) -> Result<()> {
+    let first = peer.iter().find(|master| !master.slots.is_empty()).filter(|_| is_whole(peer));
+    let Some(first) = first.filter(|first| first.primary == first.site) else { return Ok(()) };
+    let differs = |one: &&State| one.primary == first.site && one.libraries_digest != first.libraries_digest;
+    let targets: Vec<_> = own.iter().filter(differs).collect();
+    let Some(source) = theirs.all.get_mut(&first.shard).filter(|_| !targets.is_empty()) else {
+        return Ok(());
+    };
+    let payload = source.libraries().await?;
+    for state in targets {
+        let master = masters.of(state.shard);
+        master
+            .offer(command(master, "FUNCTIONS", state).bytes(&payload), payload.len(), |_, _| Ok(()))
+            .await?;
+    }
+    Ok(())
+}

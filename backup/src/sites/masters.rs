@@ -1,0 +1,181 @@
+//! All masters of a site, and the tasks that follow those of another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::future::join_all;
+use kv_core::sites::Status;
+use kv_core::slot::SlotSet;
+use kv_core::users::Table;
+use kv_crdt::protocol::State;
+use serde::de::DeserializeOwned;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::Link;
+use super::own::OwnMaster;
+use super::peer::PeerMaster;
+use super::problems::{Part, Problems};
+use crate::error::{Error, Result};
+use crate::nodes::Nodes;
+
+/// What a master says of itself. Each mode has its own kind.
+pub(super) trait Told: DeserializeOwned {
+    /// The subcommand that asks for it.
+    const WORD: &'static str;
+
+    fn shard(&self) -> u16;
+    fn slots(&self) -> &SlotSet;
+    fn users_digest(&self) -> &str;
+}
+
+macro_rules! told {
+    ($($kind:ty: $word:literal),+) => {$(
+        impl Told for $kind {
+            const WORD: &'static str = $word;
+
+            fn shard(&self) -> u16 {
+                self.shard
+            }
+
+            fn slots(&self) -> &SlotSet {
+                &self.slots
+            }
+
+            fn users_digest(&self) -> &str {
+                &self.users_digest
+            }
+        }
+    )+};
+}
+
+told!(Status: "STATUS", State: "STATE");
+
+/// Whether these masters have all slots.
+pub(super) fn is_whole(masters: &[impl Told]) -> bool {
+    masters.iter().fold(SlotSet::default(), |all, one| all.union(one.slots())) == SlotSet::all()
+}
+
+/// The answers, and the first failure if they lack slots.
+fn gather<T: Told>(answers: Vec<Result<T>>, none: impl FnOnce() -> Error) -> (Vec<T>, Option<Error>) {
+    let (mut all, mut failure) = (Vec::new(), None);
+    for answer in answers {
+        match answer {
+            Ok(status) => all.push(status),
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    let failure = (!is_whole(&all)).then(|| failure.unwrap_or_else(none));
+    (all, failure)
+}
+
+/// The masters of this site.
+pub(super) struct OwnMasters {
+    nodes: Arc<Nodes>,
+    pub all: BTreeMap<u16, OwnMaster>,
+}
+
+impl OwnMasters {
+    pub(super) const fn new(nodes: Arc<Nodes>) -> Self {
+        Self { nodes, all: BTreeMap::new() }
+    }
+
+    /// The connection to the master of a shard.
+    pub(super) fn of(&mut self, shard: u16) -> &mut OwnMaster {
+        self.all.entry(shard).or_insert_with(|| OwnMaster::new(Arc::clone(&self.nodes), shard))
+    }
+
+    /// What those say that answer.
+    pub(super) async fn ask<T: Told>(&mut self, problems: &Problems) -> Vec<T> {
+        let shards = self.nodes.shards();
+        self.all.retain(|shard, _| shards.contains(shard));
+        shards.into_iter().for_each(|shard| _ = self.of(shard));
+        let answers = join_all(self.all.values_mut().map(OwnMaster::status)).await;
+        let none = || Error::Node {
+            node: "this site".to_owned(),
+            why: "its masters do not serve all slots".to_owned(),
+        };
+        let (all, failure) = gather(answers, none);
+        problems.note(Part::Own, failure.as_ref());
+        all
+    }
+}
+
+/// The masters of another site.
+pub(super) struct PeerMasters {
+    link: Arc<Link>,
+    pub all: BTreeMap<u16, PeerMaster>,
+    /// The digests of its tables of users that were taken over.
+    users_digests: BTreeSet<String>,
+}
+
+impl PeerMasters {
+    pub(super) const fn new(link: Arc<Link>) -> Self {
+        Self { link, all: BTreeMap::new(), users_digests: BTreeSet::new() }
+    }
+
+    /// What those say that answer.
+    pub(super) async fn ask<T: Told>(&mut self) -> Vec<T> {
+        let (link, shards) = (&self.link, self.link.peer.shards());
+        self.all.retain(|shard, _| shards.contains(shard));
+        for shard in shards {
+            self.all.entry(shard).or_insert_with(|| PeerMaster::new(Arc::clone(link), shard));
+        }
+        let answers = join_all(self.all.values_mut().map(PeerMaster::status)).await;
+        let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
+        // Until the first search has ended, nothing has failed.
+        let failure =
+            failure.and_then(|failure| link.peer.failure().or((!self.all.is_empty()).then_some(failure)));
+        link.problems.note(Part::Peer, failure.as_ref());
+        all
+    }
+
+    /// Gives the masters that have said `own` what clients have done to users at those that have said `peer`.
+    pub(super) async fn take_users<T: Told>(
+        &mut self,
+        masters: &mut OwnMasters,
+        own: &[T],
+        peer: &[T],
+    ) -> Result<()> {
+        self.users_digests.retain(|digest| peer.iter().any(|master| master.users_digest() == digest));
+        for told in peer {
+            let is_new = !self.users_digests.contains(told.users_digest());
+            let Some(source) = self.all.get_mut(&told.shard()).filter(|_| is_new) else { continue };
+            let users: Table = source.users().await?;
+            for master in own {
+                masters.of(master.shard()).merge_users(&users).await?;
+            }
+            self.users_digests.insert(told.users_digest().to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// The tasks that follow the shards of another site.
+#[derive(Default)]
+pub(super) struct Followers {
+    tasks: JoinSet<()>,
+    /// By site epoch and shard.
+    running: BTreeMap<(u64, u16), AbortHandle>,
+}
+
+impl Followers {
+    /// Has one run for each shard in this site epoch, and no other.
+    pub(super) fn keep<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        link: &Link,
+        wanted: Option<(u64, impl Fn(u16) -> F)>,
+    ) {
+        let (shards, epoch) = (link.peer.shards(), wanted.as_ref().map(|(epoch, _)| *epoch));
+        let is_over = |key: &(u64, u16), _: &mut _| Some(key.0) != epoch || !shards.contains(&key.1);
+        for ((_, shard), follower) in self.running.extract_if(.., is_over) {
+            follower.abort();
+            link.problems.forget(shard);
+        }
+        while self.tasks.try_join_next().is_some() {}
+        self.running.retain(|_, follower| !follower.is_finished());
+        let Some((epoch, follow)) = wanted else { return };
+        for shard in shards {
+            self.running.entry((epoch, shard)).or_insert_with(|| self.tasks.spawn(follow(shard)));
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The link of a primary or a standby. Several times a second it asks the masters of both sites, and tells its own what
+//! [`kv_core::sites`] decides. At a standby it also runs a follower for each shard of the primary.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `follow`, `route` | a shard's stream becomes batches for the own shards |
+//! | `copy` | slots that no stream continues are copied from a snapshot |
+//! | `lag` | how old the standby's data is |
+
+mod copy;
+mod follow;
+mod lag;
+mod route;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kv_core::sites::{
+    Discarded, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_peer_away, is_whole,
+    new_loss, noted_loss, stage_of, synced_ms,
+};
+use tokio::time::sleep;
+
+use self::lag::Lag;
+use super::Link;
+use super::masters::{Followers, OwnMasters, PeerMasters};
+use super::problems::Part;
+use crate::error::{Error, Result};
+
+/// The pause between two rounds.
+const PERIOD: Duration = Duration::from_millis(150);
+
+/// The same during a switchover, for which clients wait.
+const SOON: Duration = Duration::from_millis(10);
+
+/// For how long a switchover is hurried. One that takes longer waits for a site that is away.
+const HURRY: Duration = Duration::from_secs(10);
+
+/// How often the shards of a standby note how recent their data is.
+const NOTE: Duration = Duration::from_secs(1);
+
+/// What the rounds remember.
+struct Rounds {
+    link: Arc<Link>,
+    own: OwnMasters,
+    peer: PeerMasters,
+    followers: Followers,
+    lag: Lag,
+    noted: Instant,
+    /// Since when a switchover is under way.
+    switching: Option<Instant>,
+    /// Since when [`is_peer_away`] holds.
+    away: Option<Instant>,
+}
+
+/// Runs the link for ever.
+pub(super) async fn keep(link: Arc<Link>) {
+    let mut rounds = Rounds {
+        link: Arc::clone(&link),
+        own: OwnMasters::new(Arc::clone(&link.nodes)),
+        peer: PeerMasters::new(Arc::clone(&link)),
+        followers: Followers::default(),
+        lag: Lag::default(),
+        noted: Instant::now(),
+        switching: None,
+        away: None,
+    };
+    let work = async {
+        loop {
+            rounds.round().await;
+            sleep(if rounds.switching.is_some_and(|since| since.elapsed() < HURRY) { SOON } else { PERIOD })
+                .await;
+        }
+    };
+    tokio::join!(work, link.peer.follow_masters());
+}
+
+impl Rounds {
+    async fn round(&mut self) {
+        let (link, asked) = (Arc::clone(&self.link), Instant::now());
+        // The own masters come second, so that they are judged by all that has arrived meanwhile.
+        let peer: Vec<Status> = self.peer.ask().await;
+        let own: Vec<Status> = self.own.ask(&link.problems).await;
+        let name = &link.peer.settings.name;
+        link.problems.note(Part::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
+
+        self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(asked));
+        let away_ms = self.away.map_or(0, |since| asked.duration_since(since).as_millis() as u64);
+        let mut orders: BTreeMap<_, _> = decide(&own, &peer, name, away_ms).into_iter().collect();
+        let due = self.own.all.iter_mut().filter_map(|(shard, master)| Some((master, orders.remove(shard)?)));
+        let entered = join_all(due.map(async |(master, order)| master.enter(&order).await)).await;
+        let is_demoted =
+            |site: &[Status]| site.iter().filter_map(Status::stage).any(|one| one.role == SiteRole::Demoted);
+        let is_switching = !entered.is_empty() || is_demoted(&own) || is_demoted(&peer);
+        self.switching = is_switching.then(|| self.switching.unwrap_or(asked));
+        link.problems.note(Part::Orders, entered.into_iter().find_map(Result::err).as_ref());
+
+        // While a promotion spreads, the shards that it has not reached may still need their copies.
+        let followed = own.iter().filter_map(Status::stage).filter(|stage| stage.role == SiteRole::Standby);
+        let followed = followed.max_by_key(|stage| stage.epoch);
+        let follow = |stage: &Stage| {
+            let (link, stage) = (Arc::clone(&link), stage.clone());
+            (stage.epoch, move |shard| follow::keep(Arc::clone(&link), stage.clone(), shard))
+        };
+        self.followers.keep(&link, followed.map(follow));
+        let is_source = |stage: &&Stage| {
+            let theirs = stage_of(&peer).filter(|theirs| theirs.role != SiteRole::Standby);
+            theirs.is_some_and(|theirs| (&theirs.pair, theirs.epoch) == (&stage.pair, stage.epoch))
+                && check_peer(&own, &peer, name).is_ok()
+        };
+        let mut outcome = Ok(());
+        if let Some(stage) = followed.filter(is_source) {
+            self.lag.sample(&peer, asked);
+            self.lag.compare(&own);
+            outcome = match new_loss(&own, &peer) {
+                Some(_) => self.note_loss(stage, &own).await,
+                None => self.take_extras(stage.epoch, &own, &peer).await,
+            };
+        }
+        let is_pair =
+            stage_of(&own).zip(stage_of(&peer)).is_some_and(|(own, theirs)| own.pair == theirs.pair);
+        if is_pair && is_whole(&own) {
+            // In either role: a change just before a switchover must arrive, too.
+            outcome = outcome.and(self.peer.take_users(&mut self.own, &own, &peer).await);
+        }
+        link.problems.note(Part::Extras, outcome.err().as_ref());
+        self.report(&own, &peer);
+    }
+
+    /// Has the masters of a standby note a loss, if the primary still shows it. Its answers so far are older than theirs.
+    async fn note_loss(&mut self, stage: &Stage, own: &[Status]) -> Result<()> {
+        let mut peer: Vec<Status> = self.peer.ask().await;
+        peer.retain(|master| master.stage().is_none_or(|theirs| theirs.pair == stage.pair));
+        let Some(loss) = new_loss(own, &peer) else { return Ok(()) };
+        let noted =
+            join_all(self.own.all.values_mut().map(|master| master.note_loss(stage.epoch, &loss))).await;
+        noted.into_iter().collect()
+    }
+
+    /// Brings the shards of a standby what no stream brings: the libraries, and how recent their data is.
+    async fn take_extras(&mut self, epoch: u64, own: &[Status], peer: &[Status]) -> Result<()> {
+        let Some(first) = peer.iter().find(|master| !master.slots.is_empty()) else { return Ok(()) };
+        let Some(source) = self.peer.all.get_mut(&first.shard) else { return Ok(()) };
+        let is_standby =
+            |one: &&Status| one.stage().is_some_and(|stage| stage.rank() == (epoch, SiteRole::Standby));
+        let standby: BTreeMap<_, _> = own.iter().filter(is_standby).map(|one| (one.shard, one)).collect();
+        let mut masters: Vec<_> = self
+            .own
+            .all
+            .iter_mut()
+            .filter_map(|(shard, master)| Some((*standby.get(shard)?, master)))
+            .collect();
+
+        let is_due = self.noted.elapsed() >= NOTE || synced_ms(own).is_none();
+        if let Some(time_ms) = self.lag.take_news(is_due) {
+            self.noted = Instant::now();
+            // One that fails gets the next.
+            join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
+        }
+        // A shard that has lost its data has lost its libraries, too.
+        let is_intact = is_whole(peer) && first.record.is_some() && noted_loss(own).is_none();
+        if is_intact && masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
+            let payload = source.libraries().await?;
+            for (_, master) in
+                masters.iter_mut().filter(|(status, _)| status.libraries_digest != first.libraries_digest)
+            {
+                master.replace_libraries(epoch, &payload).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, own: &[Status], peer: &[Status]) {
+        let mut facts = self.link.state.facts();
+        let before = facts.report.sites.take().unwrap_or_default();
+        let stage = if own.is_empty() { before.stage.clone() } else { stage_of(own).cloned() };
+        let rank = |stage: &Option<Stage>| stage.as_ref().map(Stage::rank);
+        if rank(&stage) != rank(&before.stage) {
+            self.lag = Lag::default();
+            stage.iter().for_each(|stage| {
+                tracing::info!("sites: epoch {}, this site is {:?}", stage.epoch, stage.role)
+            });
+        }
+        let is_standby = stage.as_ref().is_some_and(|stage| stage.role == SiteRole::Standby);
+        let (standby, primary) = if is_standby { (own, peer) } else { (peer, own) };
+        let follows =
+            stage.as_ref().is_some_and(|stage| standby.iter().any(|one| one.is(SiteRole::Standby, stage)));
+        if follows && is_whole(standby) {
+            self.lag.hear(synced_ms(standby), primary.iter().map(|master| master.now_ms).max());
+        }
+        let lacks = |master: &Status| {
+            let places =
+                master.record.as_ref().map(|record| record.places.slots().without(&record.places.partial()));
+            master.slots.clone().without(&places.unwrap_or_default()).len()
+        };
+        let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());
+        facts.report.sites = Some(SiteReport {
+            stage,
+            lag_ms: self.lag.lag_ms(),
+            slots_to_copy: standby.iter().map(lacks).sum(),
+            copied_slots: self.link.copied_slots.load(Ordering::Relaxed),
+            primary_at_peer,
+            discarded: if is_whole(own) { discarded(own) } else { before.discarded },
+            problem: self.link.problems.first(),
+            ..SiteReport::default()
+        });
+    }
+}
+
+/// What all shards have given up, when the site last did. Nothing while some are yet to.
+fn discarded(own: &[Status]) -> Option<Discarded> {
+    let records = || own.iter().filter_map(|master| master.record.as_ref());
+    let last = records().filter_map(|record| record.discarded).max_by_key(|one| (one.epoch, one.time_ms))?;
+    let all = records().filter_map(|record| record.discarded).filter(|one| one.epoch == last.epoch);
+    let bytes = all.filter_map(|one| one.bytes).reduce(u64::saturating_add);
+    records().all(|record| record.stage.epoch >= last.epoch).then_some(Discarded { bytes, ..last })
+}

@@ -1,0 +1,77 @@
+//! Cuts a stream that comes in pieces into units: commands, and whole transactions. Pure.
+
+use std::ops::Range;
+
+use kv_data::command::Args;
+use kv_data::resp::{Limits, Parsed, Request, RequestParser};
+
+/// The most bytes of one unit that wait for its end. The slots of a longer one are copied instead.
+pub(super) const MOST_WAITING: usize = 64 << 20;
+
+/// A command, or those of a transaction without `MULTI` and `EXEC`.
+pub(super) struct Unit<'a> {
+    input: &'a [u8],
+    words: &'a [&'a [u8]],
+    /// For each command, where its words and its bytes are.
+    commands: &'a [(Range<usize>, Range<usize>)],
+    /// Its bytes in the stream.
+    pub length: u64,
+}
+
+impl<'a> Unit<'a> {
+    /// The words and the bytes of each command.
+    pub(super) fn commands(&self) -> impl Iterator<Item = (Args<'a>, &'a [u8])> + Clone + use<'a> {
+        let (input, words) = (self.input, self.words);
+        self.commands.iter().map(move |(of, bytes)| {
+            (
+                Args::new(words.get(of.clone()).unwrap_or_default()),
+                input.get(bytes.clone()).unwrap_or_default(),
+            )
+        })
+    }
+}
+
+/// The beginning of a unit whose end has not come yet.
+#[derive(Default)]
+pub(super) struct Units(Vec<u8>);
+
+impl Units {
+    /// How many bytes wait.
+    pub(super) const fn waiting(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    /// Hands on each unit that ends within these next bytes. Returns false if what follows them is too long, or no stream.
+    pub(super) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
+        let mut input = std::mem::take(&mut self.0);
+        input.extend_from_slice(bytes);
+        let (mut parser, mut request) = (RequestParser::default(), Request::default());
+        let (mut commands, mut words) = (Vec::new(), Vec::new());
+        let (mut done, mut start, mut is_open) = (0, 0, false);
+        loop {
+            match parser.parse(&input, start, &Limits::trusted(u32::MAX as usize), &mut request) {
+                Ok(Parsed::Complete) => {}
+                Ok(_) if input.len() - done <= MOST_WAITING => break,
+                _ => return false,
+            }
+            let first = words.len();
+            words.extend(request.args.iter().filter_map(|word| input.get(word.clone())));
+            let args = Args::new(words.get(first..).unwrap_or_default());
+            if args.is(0, "multi") || args.is(0, "exec") {
+                is_open = args.is(0, "multi");
+            } else if args.len() > 0 {
+                commands.push((first..words.len(), start..request.end));
+            }
+            start = request.end;
+            if !is_open {
+                let length = (start - std::mem::replace(&mut done, start)) as u64;
+                each(Unit { input: &input, words: &words, commands: &commands, length });
+                commands.clear();
+                words.clear();
+            }
+        }
+        input.drain(..done);
+        self.0 = input;
+        true
+    }
+}
