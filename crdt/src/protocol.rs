@@ -21,14 +21,12 @@
 //! | `KV SITE MERGE uid shard term copies` | `OK` |
 //! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
 //! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |
-//! | `KV SITE CONFLICTS uid shard` | the recent [`Conflict`]s, the latest first |
+//!
+//! Any node answers `SITESYNC CONFLICTS` with the recent [`Conflict`]s of its shard, the latest first.
 
 use std::collections::BTreeMap;
 
-use kv_core::backup::stream::Head;
-use kv_core::id::ClusterUid;
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::SlotSet;
+use kv_core::sites::Status;
 use serde::{Deserialize, Serialize};
 
 use crate::Origin;
@@ -43,40 +41,22 @@ pub const MOST_SITES: usize = 5;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct State {
-    /// Its cluster.
-    pub uid: ClusterUid,
-    /// Its shard.
-    pub shard: u16,
-    /// The name of its site.
-    pub site: String,
-    /// The site that writes the types that do not merge.
-    pub primary: String,
+    /// What a master of any site says. It has no record, and `wish.primary` writes the types that do not merge.
+    pub status: Status,
     /// The names of the other sites.
     pub peers: Vec<String>,
     /// False if the shard had keys before it was to be active-active. It then takes no part.
     pub is_active: bool,
     /// Changes when the shard may have lost writes, or has other slots.
     pub term: String,
-    /// The origin of its writes.
-    pub origin: Origin,
-    /// Its slots.
-    pub slots: SlotSet,
-    /// Its key groups.
-    pub groups: KeyGroups,
-    /// How many databases it has.
-    pub databases: usize,
-    /// Its stream.
-    pub head: Head,
+    /// The origin of its writes; `None` until it writes.
+    pub origin: Option<Origin>,
     /// For each site that reads the stream, the offset from which it has asked to keep it.
     pub kept: BTreeMap<String, u64>,
-    /// Its clock, in milliseconds since 1970.
-    pub now_ms: u64,
     /// The earliest time in [`Heard::sites`]; 0 while a peer is missing there.
     pub heard_ms: u64,
-    /// The digest of its libraries of functions.
-    pub libraries_digest: String,
-    /// The digest of its table of users.
-    pub users_digest: String,
+    /// How many conflicts it has noticed since it loaded its data.
+    pub conflicts: u64,
 }
 
 /// How far the sites have each other's writes. Times are milliseconds since 1970, by the clock of the site that wrote.
