@@ -201,6 +201,10 @@ bench-backup: build ## Measure backup and restore beside BGSAVE and an upload on
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
+.PHONY: bench-active-active
+bench-active-active: build ## Measure SET and the memory of a string at an active-active site, beside an ordinary cluster
+	$(BIN)/kv-e2e bench active-active
+
 .PHONY: bench-tiering
 bench-tiering: build ## Measure ten times more data than memory, beside Kvrocks (MEGABYTES=10000); needs root and micromamba
 	KV_PEER=$$(scripts/peer)

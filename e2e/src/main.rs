@@ -196,6 +196,15 @@ enum Bench {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
         rounds: u16,
     },
+    /// The speed of SET and the memory of a string at an active-active site, beside an ordinary cluster. Needs redis-benchmark.
+    ActiveActive {
+        /// Pairs of runs.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+        rounds: u16,
+        /// Do less.
+        #[arg(long)]
+        quick: bool,
+    },
     /// Ten times more data than memory, beside Kvrocks; and a restart beside Valkey (KV_PEER: the path of its server). Needs root.
     Tiering {
         /// What to measure, separated by commas.
@@ -307,6 +316,9 @@ async fn bench(what: Bench) -> Result<(), String> {
         }
         Bench::Backup { parts, megabytes, rounds } => {
             peer::backup::measure(&parts, &megabytes, rounds.into()).await
+        }
+        Bench::ActiveActive { rounds, quick } => {
+            peer::active::measure(if quick { Scale::QUICK } else { Scale::FULL }, rounds.into()).await
         }
         Bench::Tiering { parts, megabytes, kvrocks } => {
             peer::tiering::measure(&parts, megabytes as usize, &kvrocks).await

@@ -23,36 +23,28 @@ pub(super) trait Told: DeserializeOwned {
     /// The subcommand that asks for it.
     const WORD: &'static str;
 
-    fn shard(&self) -> u16;
-    fn slots(&self) -> &SlotSet;
-    fn users_digest(&self) -> &str;
+    fn status(&self) -> &Status;
 }
 
-macro_rules! told {
-    ($($kind:ty: $word:literal),+) => {$(
-        impl Told for $kind {
-            const WORD: &'static str = $word;
+impl Told for Status {
+    const WORD: &'static str = "STATUS";
 
-            fn shard(&self) -> u16 {
-                self.shard
-            }
-
-            fn slots(&self) -> &SlotSet {
-                &self.slots
-            }
-
-            fn users_digest(&self) -> &str {
-                &self.users_digest
-            }
-        }
-    )+};
+    fn status(&self) -> &Status {
+        self
+    }
 }
 
-told!(Status: "STATUS", State: "STATE");
+impl Told for State {
+    const WORD: &'static str = "STATE";
+
+    fn status(&self) -> &Status {
+        &self.status
+    }
+}
 
 /// Whether these masters have all slots.
 pub(super) fn is_whole(masters: &[impl Told]) -> bool {
-    masters.iter().fold(SlotSet::default(), |all, one| all.union(one.slots())) == SlotSet::all()
+    masters.iter().fold(SlotSet::default(), |all, one| all.union(&one.status().slots)) == SlotSet::all()
 }
 
 /// The answers, and the first failure if they lack slots.
@@ -136,15 +128,15 @@ impl PeerMasters {
         own: &[T],
         peer: &[T],
     ) -> Result<()> {
-        self.users_digests.retain(|digest| peer.iter().any(|master| master.users_digest() == digest));
-        for told in peer {
-            let is_new = !self.users_digests.contains(told.users_digest());
-            let Some(source) = self.all.get_mut(&told.shard()).filter(|_| is_new) else { continue };
+        self.users_digests.retain(|digest| peer.iter().any(|master| master.status().users_digest == *digest));
+        for told in peer.iter().map(T::status) {
+            let is_new = !self.users_digests.contains(&told.users_digest);
+            let Some(source) = self.all.get_mut(&told.shard).filter(|_| is_new) else { continue };
             let users: Table = source.users().await?;
             for master in own {
-                masters.of(master.shard()).merge_users(&users).await?;
+                masters.of(master.status().shard).merge_users(&users).await?;
             }
-            self.users_digests.insert(told.users_digest().to_owned());
+            self.users_digests.insert(told.users_digest.clone());
         }
         Ok(())
     }

@@ -87,7 +87,7 @@ fn ratios(some: &[f64], others: &[f64]) -> Vec<f64> {
 }
 
 /// Medians, each with the least and the most. The ratios are those of the pairs.
-fn row(name: &str, unit: &str, some: &[f64], others: &[f64]) -> String {
+pub(super) fn row(name: &str, unit: &str, some: &[f64], others: &[f64]) -> String {
     let cell = |values: &[f64], unit: &str| {
         let Spread { median, min, max } = Spread::of(values);
         format!("{median:.2}{unit} ({min:.2}–{max:.2})")

@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Error, Programs, Result};
 
+pub mod active;
 pub mod backup;
 mod cache;
 mod client;

@@ -1,5 +1,6 @@
 //! Requests per second, and what each costs the server: by Valkey's or Redis' own load generator.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::servers::{Process, Program, Server, on_cores};
@@ -46,8 +47,7 @@ impl Load {
         self.requests.next_multiple_of(CONNECTIONS * self.pipeline)
     }
 
-    fn arguments(&self, server: &Server) -> Vec<String> {
-        let address = server.address;
+    fn arguments(&self, address: SocketAddr) -> Vec<String> {
         let numbers = [
             ("-p", usize::from(address.port())),
             ("-c", CONNECTIONS),
@@ -100,11 +100,20 @@ impl Generator {
     /// # Errors
     /// Also if the server answers with an error.
     pub fn send(&self, server: &Server, load: &Load, request: &[String]) -> Result<Ran> {
-        let (before, before_main) =
-            (process::cpu_s(server.pid())?, process::main_thread_cpu_s(server.pid())?);
-        let output = on_cores(&[CLIENT_CORE], &self.0).args(load.arguments(server)).args(request).output()?;
-        let cpu_s = process::cpu_s(server.pid())? - before;
-        let main_s = process::main_thread_cpu_s(server.pid())? - before_main;
+        self.send_to(server.address, server.pid(), load, request)
+    }
+
+    /// Like [`Generator::run`], at a server that something else has started.
+    pub(super) fn run_at(&self, address: SocketAddr, pid: u32, load: &Load) -> Result<Ran> {
+        self.send_to(address, pid, load, &load.test())
+    }
+
+    fn send_to(&self, address: SocketAddr, pid: u32, load: &Load, request: &[String]) -> Result<Ran> {
+        let (before, before_main) = (process::cpu_s(pid)?, process::main_thread_cpu_s(pid)?);
+        let output =
+            on_cores(&[CLIENT_CORE], &self.0).args(load.arguments(address)).args(request).output()?;
+        let cpu_s = process::cpu_s(pid)? - before;
+        let main_s = process::main_thread_cpu_s(pid)? - before_main;
         let text = String::from_utf8_lossy(&output.stdout);
         let per_s = per_second(&text).filter(|_| output.status.success()).ok_or_else(|| Error::Command {
             command: self.0.display().to_string(),
@@ -120,7 +129,7 @@ impl Generator {
     /// If the generator cannot be started.
     pub fn start(&self, server: &Server, load: &Load) -> Result<Process> {
         Process::on_cores(&[CLIENT_CORE], Path::new("nice"), |command| {
-            command.args(["-n", "19"]).arg(&self.0).args(load.arguments(server)).args(load.test());
+            command.args(["-n", "19"]).arg(&self.0).args(load.arguments(server.address)).args(load.test());
             command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         })
     }

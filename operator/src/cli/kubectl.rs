@@ -16,6 +16,7 @@ use super::Failure;
 use super::annotated::Annotated;
 use super::backup::{Backup, Backups};
 use super::caveats::is_ready;
+use super::client::Conflicts;
 use super::dashboard::Dashboard;
 use super::gameday::GameDay;
 use super::logs::{Choice, Logs};
@@ -145,6 +146,13 @@ enum Command {
         #[command(flatten)]
         backups: Backups,
     },
+    /// Show the keys of an active-active cluster whose writes have lately lost against those of another site. Needs the rights of `cli`.
+    Conflicts {
+        /// Name of the KvCluster.
+        name: String,
+        #[command(flatten)]
+        conflicts: Conflicts,
+    },
     /// Show which shard serves which slots, and what their data take.
     Slots {
         /// Name of the KvCluster.
@@ -249,6 +257,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         }
         Command::Backup { name, backup } => backup.run(&Forwarded::of(reach(name)).await?).await,
         Command::Backups { name, backups } => backups.run(&Forwarded::of(reach(name)).await?).await,
+        Command::Conflicts { name, conflicts } => conflicts.run(&reach(name)).await,
         Command::Slots { name } => slots::print_slots(&of(name).get().await?),
         Command::Plan { name, shards } => slots::print_plan(&of(name).get().await?, shards),
         Command::Gameday { name, day } => day.run(Pods::of(&client, of(name), &namespace).await?).await,

@@ -9,7 +9,7 @@ use kv_core::spec::ClusterSpec;
 
 use super::Failure;
 use super::backup::{Backup, Backups};
-use super::client::Client;
+use super::client::{Client, Conflicts};
 use super::dashboard::Dashboard;
 use super::gameday::GameDay;
 use super::logs::{Choice, Logs};
@@ -93,6 +93,8 @@ enum Command {
     Backup(Backup),
     /// Show the backups, and the times that can be restored.
     Backups(Backups),
+    /// Show the keys of an active-active cluster whose writes have lately lost against those of another site.
+    Conflicts(Conflicts),
     /// Show this cluster, and the others that run on this machine, on a page in the browser.
     Dashboard(Dashboard),
     /// Open a prompt at the cluster, or run one command, logged in.
@@ -257,6 +259,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
             let (machine, first) = dashboard::Machine::of(layout)?;
             dashboard.run(machine, first).await
         }
+        Command::Conflicts(conflicts) => conflicts.run(&Folder::of(layout)?).await,
         Command::Cli(client) => client.run(&Folder::of(layout)?).await,
         Command::Logs { logs, all } => {
             let choice = if all || !layout.up_log().exists() { Choice::All } else { Choice::Operators };

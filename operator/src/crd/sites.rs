@@ -18,7 +18,7 @@ const NAME: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
 const MOST_EPOCHS: u64 = 1_000_000_000;
 
 /// The most other sites of an active-active one.
-const MOST_PEERS: usize = 4;
+const MOST_PEERS: usize = kv_crdt::protocol::MOST_SITES - 1;
 
 const ONE_PEER: &str = "must have one site in the mode Standby";
 const NO_FORCE: &str = "is only for the mode Standby: active-active sites need no promotion";

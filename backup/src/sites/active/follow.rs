@@ -82,24 +82,24 @@ impl Follower {
     /// `None` if the shard cannot be followed now. If an own master fails, all wait: the source would drop what that one lacks.
     async fn begin(&mut self) -> Result<Option<Run>> {
         let source: State = self.master.status().await?;
-        let shares = |master: &&State| !master.slots.is_disjoint(&source.slots);
+        let shares = |master: &&State| !master.status.slots.is_disjoint(&source.status.slots);
         let own: Vec<_> = self.source.own().iter().filter(shares).cloned().collect();
         let target = |master: &State| Target {
-            slots: master.slots.clone().intersection(&source.slots),
+            slots: master.status.slots.clone().intersection(&source.status.slots),
             origin: master.origin,
         };
         let targets: Vec<_> = own.iter().map(target).collect();
-        if source.slots.is_empty() {
+        if source.status.slots.is_empty() {
             lock(&self.source.progress).remove(&self.shard);
         }
-        let fits = targets.iter().map(|one| one.slots.len()).sum::<usize>() == source.slots.len()
+        let fits = targets.iter().map(|one| one.slots.len()).sum::<usize>() == source.status.slots.len()
             && judge::check(&own, std::slice::from_ref(&source), self.source.name()).is_ok();
-        let Some(site) = own.first().filter(|_| fits).map(|master| master.site.clone()) else {
+        let Some(site) = own.first().filter(|_| fits).map(|master| master.status.wish.site.clone()) else {
             return Ok(None);
         };
 
         // Only these offsets are known to lie between two commands.
-        let head = &source.head;
+        let head = &source.status.head;
         let known =
             self.position.iter().flat_map(|(replid, kept, applied)| [(replid, *kept), (replid, *applied)]);
         let mut offsets = known.chain(source.kept.get(&site).map(|kept| (&head.replid, *kept)));
@@ -115,9 +115,9 @@ impl Follower {
     async fn follow(&mut self, mut run: Run) -> Result<()> {
         let Some((replid, mut kept, mut applied)) = self.position.clone() else { return Ok(()) };
         let terms: BTreeMap<_, _> =
-            run.own.iter().map(|master| (master.shard, master.term.clone())).collect();
+            run.own.iter().map(|master| (master.status.shard, master.term.clone())).collect();
         let (mut units, mut samples, mut confirmed) =
-            (Units::default(), Samples::default(), run.source.head.confirmed);
+            (Units::default(), Samples::default(), run.source.status.head.confirmed);
         let (mut trail, mut last_turn) = ((Instant::now(), kept), Instant::now());
         // When the contexts were last asked for, and those that wait for the stream to reach their offset.
         let (mut asked_contexts, mut contexts, mut has_compared) = (None::<Instant>, None, false);
@@ -126,7 +126,7 @@ impl Follower {
             let pieces =
                 self.master.read::<State>(Some(&run.site), (&replid, offset), kept, confirmed).await?;
             for (state, bytes) in pieces {
-                if !run.is_source(&state) || !state.head.continues(&replid, offset) {
+                if !run.is_source(&state) || !state.status.head.continues(&replid, offset) {
                     return Ok(());
                 }
                 if !self.deliver(&mut run, &mut units, &bytes).await? {
@@ -134,16 +134,16 @@ impl Follower {
                         "sites: a long transaction of {} is skipped, and its slots are merged",
                         self.source.name()
                     );
-                    self.position = Some((replid, state.head.end, state.head.end));
+                    self.position = Some((replid, state.status.head.end, state.status.head.end));
                     return Ok(());
                 }
                 (confirmed, length, offset) =
-                    (state.head.confirmed, bytes.len(), offset + bytes.len() as u64);
+                    (state.status.head.confirmed, bytes.len(), offset + bytes.len() as u64);
                 applied = offset - units.waiting();
                 self.position = Some((replid.clone(), kept, applied));
                 samples.push((
-                    state.head.end,
-                    Reached { asked, now_ms: state.now_ms, heard_ms: state.heard_ms },
+                    state.status.head.end,
+                    Reached { asked, now_ms: state.status.now_ms, heard_ms: state.heard_ms },
                 ));
             }
             if trail.0.elapsed() >= TRAIL {
@@ -155,7 +155,7 @@ impl Follower {
                 if !run.is_source(&state) {
                     return Ok(());
                 }
-                (asked_contexts, contexts) = (Some(Instant::now()), Some((state.head.end, bytes)));
+                (asked_contexts, contexts) = (Some(Instant::now()), Some((state.status.head.end, bytes)));
             }
             if let Some((_, bytes)) = contexts.take_if(|(end, _)| *end <= applied) {
                 let mut units = Units::default();
@@ -192,14 +192,22 @@ impl Follower {
         progress.behind = behind;
         if reached.is_some() {
             (progress.reached, progress.slots, progress.terms) =
-                (reached, run.source.slots.clone(), terms.clone());
+                (reached, run.source.status.slots.clone(), terms.clone());
         }
     }
 
     /// Gives the own masters their updates among these next bytes. Returns false if the stream cannot be read any further.
     async fn deliver(&mut self, run: &mut Run, units: &mut Units, bytes: &[u8]) -> Result<bool> {
-        let mut batches: Vec<_> =
-            run.own.iter().map(|state| (command(self.own.of(state.shard), "UPDATE", state), 0)).collect();
+        // A master gets its origin with its first write.
+        for (state, target) in run.own.iter().zip(&mut run.targets) {
+            let is_it = |now: &&State| (now.status.shard, &now.term) == (state.status.shard, &state.term);
+            target.origin = self.source.own().iter().find(is_it).and_then(|now| now.origin);
+        }
+        let mut batches: Vec<_> = run
+            .own
+            .iter()
+            .map(|state| (command(self.own.of(state.status.shard), "UPDATE", state), 0))
+            .collect();
         let goes_on = sort(units, bytes, &run.targets, |index, key, update| {
             if let Some((batch, length)) = batches.get_mut(index) {
                 batch.bytes(key).bytes(update);
@@ -208,7 +216,7 @@ impl Follower {
         });
         let (own, batches) = (&run.own, &batches);
         let deliveries = self.own.all.iter_mut().filter_map(|(shard, master)| {
-            let index = own.iter().position(|state| state.shard == *shard)?;
+            let index = own.iter().position(|state| state.status.shard == *shard)?;
             let (batch, length) = batches.get(index).filter(|(_, length)| *length > 0)?;
             Some(async move {
                 (
@@ -231,7 +239,7 @@ impl Follower {
 impl Run {
     /// Whether this is the master that the run began with, and it has the same slots and history.
     fn is_source(&self, state: &State) -> bool {
-        (&state.uid, &state.term, &state.head.replid)
-            == (&self.source.uid, &self.source.term, &self.source.head.replid)
+        (&state.status.uid, &state.term, &state.status.head.replid)
+            == (&self.source.status.uid, &self.source.term, &self.source.status.head.replid)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use kv_core::sites::{Hindrance, Status, Wish, check_peer};
+use kv_core::sites::{Hindrance, check_peer};
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::{Heard, State};
 
@@ -14,7 +14,7 @@ use crate::sites::masters::is_whole;
 pub(super) struct Reached {
     /// When it was asked for.
     pub asked: Instant,
-    /// Its [`State::now_ms`] and [`State::heard_ms`].
+    /// Its clock, and its [`State::heard_ms`].
     pub now_ms: u64,
     pub heard_ms: u64,
 }
@@ -33,7 +33,9 @@ pub(super) struct Progress {
 
 /// Whether these masters still have these terms, and so all that they were given.
 pub(super) fn has_terms(own: &[State], terms: &BTreeMap<u16, String>) -> bool {
-    terms.iter().all(|(shard, term)| own.iter().any(|master| master.shard == *shard && master.term == *term))
+    terms
+        .iter()
+        .all(|(shard, term)| own.iter().any(|master| master.status.shard == *shard && master.term == *term))
 }
 
 /// The state of a site of which these masters have all writes, by the followers of its shards.
@@ -59,26 +61,21 @@ pub(super) fn heard(own: &[State], peers: &BTreeMap<String, Option<Reached>>) ->
     let named = own.iter().flat_map(|master| &master.peers).chain(peers.keys());
     let settled =
         named.map(|name| peers.get(name).copied().flatten().map_or(0, |one| one.now_ms.min(one.heard_ms)));
-    Heard { sites, settled_ms: settled.chain(own.iter().map(|master| master.now_ms)).min().unwrap_or(0) }
+    Heard {
+        sites,
+        settled_ms: settled.chain(own.iter().map(|master| master.status.now_ms)).min().unwrap_or(0),
+    }
 }
 
 /// Fails if a master takes no part.
 pub(super) fn check_active(masters: &[State]) -> Result<(), Hindrance> {
-    let passive = masters.iter().find(|master| !master.is_active && !master.slots.is_empty());
-    passive.map_or(Ok(()), |master| Err(Hindrance::NotActive(master.site.clone())))
+    let passive = masters.iter().find(|master| !master.is_active && !master.status.slots.is_empty());
+    passive.map_or(Ok(()), |master| Err(Hindrance::NotActive(master.status.wish.site.clone())))
 }
 
 /// Checks that writes may come from these masters of the site that the spec calls `name`.
 pub(super) fn check(own: &[State], peer: &[State], name: &str) -> Result<(), Hindrance> {
-    let status = |state: &State| Status {
-        uid: state.uid.clone(),
-        wish: Wish { site: state.site.clone(), ..Wish::default() },
-        slots: state.slots.clone(),
-        groups: state.groups.clone(),
-        databases: state.databases,
-        ..Status::default()
-    };
-    let [ours, theirs] = [own, peer].map(|site| Vec::from_iter(site.iter().map(status)));
+    let [ours, theirs] = [own, peer].map(|site| Vec::from_iter(site.iter().map(|one| one.status.clone())));
     check_peer(&ours, &theirs, name).and(check_active(own)).and(check_active(peer))
 }
 
@@ -88,13 +85,14 @@ pub(super) fn check_specs(own: &[State], peer: &[State]) -> Result<(), Hindrance
         return Ok(());
     };
     let [ours, theirs] = [own, peer].map(|master| {
-        let names: BTreeSet<_> = master.peers.iter().chain([&master.site]).map(String::as_str).collect();
+        let names: BTreeSet<_> =
+            master.peers.iter().chain([&master.status.wish.site]).map(String::as_str).collect();
         Vec::from_iter(names).join(", ")
     });
     if ours != theirs {
-        Err(Hindrance::PeersDiffer(ours, peer.site.clone(), theirs))
-    } else if own.primary != peer.primary {
-        Err(Hindrance::PrimaryDiffers(own.primary.clone(), peer.primary.clone()))
+        Err(Hindrance::PeersDiffer(ours, peer.status.wish.site.clone(), theirs))
+    } else if own.status.wish.primary != peer.status.wish.primary {
+        Err(Hindrance::PrimaryDiffers(own.status.wish.primary.clone(), peer.status.wish.primary.clone()))
     } else {
         Ok(())
     }
@@ -103,22 +101,21 @@ pub(super) fn check_specs(own: &[State], peer: &[State]) -> Result<(), Hindrance
 #[cfg(test)]
 mod tests {
     use kv_core::id::ClusterUid;
+    use kv_core::sites::{Status, Wish};
     use kv_core::slot::even_share;
 
     use super::*;
 
     fn master(site: &str, peer: &str) -> State {
-        State {
+        let wish = Wish { site: site.into(), primary: "eu".into(), force_epoch: 0 };
+        let status = Status {
             uid: ClusterUid(site.into()),
-            site: site.into(),
-            primary: "eu".into(),
-            peers: vec![peer.into()],
-            is_active: true,
-            term: "t".into(),
+            wish,
             slots: SlotSet::all(),
             now_ms: 1000,
-            ..State::default()
-        }
+            ..Status::default()
+        };
+        State { status, peers: vec![peer.into()], is_active: true, term: "t".into(), ..State::default() }
     }
 
     #[test]
@@ -149,17 +146,24 @@ mod tests {
     #[test]
     fn sites_that_do_not_fit_get_a_reason() {
         let (eu, us) = (master("eu", "us"), || master("us", "eu"));
-        let groups = serde_json::from_str(r#"[{"prefix":"a"}]"#).unwrap();
+        let with = |change: fn(&mut Status)| {
+            let mut state = us();
+            change(&mut state.status);
+            state
+        };
         for (peer, reason) in [
             (us(), None),
             (eu.clone(), Some("PeerIsSelf")),
-            (State { site: "eu".into(), ..us() }, Some("SameName")),
-            (State { site: "ap".into(), ..us() }, Some("OtherName")),
-            (State { groups, ..us() }, Some("KeyGroupsDiffer")),
-            (State { databases: 2, ..us() }, Some("DatabasesDiffer")),
+            (with(|one| one.wish.site = "eu".into()), Some("SameName")),
+            (with(|one| one.wish.site = "ap".into()), Some("OtherName")),
+            (
+                with(|one| one.groups = serde_json::from_str(r#"[{"prefix":"a"}]"#).unwrap()),
+                Some("KeyGroupsDiffer"),
+            ),
+            (with(|one| one.databases = 2), Some("DatabasesDiffer")),
             (State { is_active: false, ..us() }, Some("NotEmpty")),
             (master("us", "ap"), Some("PeersDiffer")),
-            (State { primary: "us".into(), ..us() }, Some("PrimaryDiffers")),
+            (with(|one| one.wish.primary = "us".into()), Some("PrimaryDiffers")),
         ] {
             let (own, peer) = ([eu.clone()], [peer]);
             let found = check(&own, &peer, "us").and(check_specs(&own, &peer)).err();

@@ -22,7 +22,7 @@ impl Follower {
             return Ok(false);
         };
         let slots: Vec<_> = behind.iter().take(run.width * IN_FLIGHT).collect();
-        let (master, mut wanted) = (self.own.of(state.shard), Vec::new());
+        let (master, mut wanted) = (self.own.of(state.status.shard), Vec::new());
         for part in slots.chunks(run.width) {
             let mut ask = command(master, "WANTED", state);
             ask.bytes(&json(&part.iter().copied().collect::<SlotSet>()));

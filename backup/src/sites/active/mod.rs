@@ -124,7 +124,7 @@ async fn tell(
     let heard: Heard = judge::heard(own, reached);
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
-            command(master, "HEARD", own.iter().find(|one| one.shard == *shard && one.is_active)?);
+            command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);
         command.bytes(&json(&heard));
         Some(async move { master.offer(&command, 0, |_, _| Ok(())).await })
     });
@@ -162,16 +162,21 @@ async fn take_libraries(
     own: &[State],
     peer: &[State],
 ) -> Result<()> {
-    let first = peer.iter().find(|master| !master.slots.is_empty()).filter(|_| is_whole(peer));
-    let Some(first) = first.filter(|first| first.primary == first.site) else { return Ok(()) };
-    let differs = |one: &&State| one.primary == first.site && one.libraries_digest != first.libraries_digest;
+    let first = peer.iter().find(|master| !master.status.slots.is_empty()).filter(|_| is_whole(peer));
+    let Some(first) = first.filter(|first| first.status.wish.primary == first.status.wish.site) else {
+        return Ok(());
+    };
+    let differs = |one: &&State| {
+        one.status.wish.primary == first.status.wish.site
+            && one.status.libraries_digest != first.status.libraries_digest
+    };
     let targets: Vec<_> = own.iter().filter(differs).collect();
-    let Some(source) = theirs.all.get_mut(&first.shard).filter(|_| !targets.is_empty()) else {
+    let Some(source) = theirs.all.get_mut(&first.status.shard).filter(|_| !targets.is_empty()) else {
         return Ok(());
     };
     let payload = source.libraries().await?;
     for state in targets {
-        let master = masters.of(state.shard);
+        let master = masters.of(state.status.shard);
         master
             .offer(command(master, "FUNCTIONS", state).bytes(&payload), payload.len(), |_, _| Ok(()))
             .await?;

@@ -11,7 +11,7 @@ pub(super) struct Target {
     /// Those slots.
     pub slots: SlotSet,
     /// Its own writes come back in the stream, and are left out.
-    pub origin: Origin,
+    pub origin: Option<Origin>,
 }
 
 /// Hands on key and update of each command that ends within these next bytes, with the index of its target. A transaction comes whole or
@@ -28,7 +28,9 @@ pub(super) fn sort(
             .filter(|(args, _)| args.len() == 3 && args.at(0).eq_ignore_ascii_case(COMMAND.as_bytes()))
         {
             let Some(Route { slot, origin }) = Update::route(args.at(2)) else { continue };
-            let takes = |target: &Target| target.slots.contains(slot) && origin != Some(target.origin);
+            let takes = |target: &Target| {
+                target.slots.contains(slot) && (origin.is_none() || origin != target.origin)
+            };
             if let Some(index) = targets.iter().position(takes) {
                 each(index, args.at(1), args.at(2));
             }
@@ -69,7 +71,7 @@ mod tests {
             encode(&mut stream, &[COMMAND.as_bytes(), key.as_bytes(), &update]);
         }
         let targets =
-            [0, 1].map(|shard| Target { slots: even_share(shard, 3), origin: 100 + u32::from(shard) });
+            [0, 1].map(|shard| Target { slots: even_share(shard, 3), origin: Some(100 + u32::from(shard)) });
         let (mut units, mut batches) = (Units::default(), Vec::new());
         for byte in stream {
             let mut batch = Vec::new();

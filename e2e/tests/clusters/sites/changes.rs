@@ -1,8 +1,5 @@
 //! A standby follows through changes and faults of both sites.
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
 use super::ledger::Writers;
 use super::*;
 
@@ -42,13 +39,7 @@ async fn outages_and_restarts_need_no_copy() -> Result<()> {
     let (copies, writers) = (sites[US].copies(), Writers::start(&proxies(&sites)));
     for _ in 0..3 {
         writers.write(200).await;
-        until("a link", async || {
-            sites[US]
-                .local
-                .backup_process()
-                .is_some_and(|(pid, _)| kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok())
-        })
-        .await;
+        sites[US].kill_link().await;
     }
     sites[EU].line.cut(true);
     sites[US].says("PeerUnreachable", "lags by more than").await?;

@@ -1,5 +1,6 @@
-//! Two local clusters as primary and standby.
+//! Two local clusters as primary and standby, and in `active` as active-active sites.
 
+mod active;
 mod changes;
 mod ledger;
 mod line;
@@ -15,6 +16,8 @@ use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisResult};
 use serde_json::{Value, json};
@@ -109,6 +112,11 @@ impl Site {
     /// How many copies its links have made.
     fn copies(&self) -> usize {
         self.link_log().matches("were copied").count()
+    }
+
+    async fn kill_link(&self) {
+        let is_killed = |(pid, _)| kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok();
+        until("a link", async || self.local.backup_process().is_some_and(is_killed)).await;
     }
 
     /// Kills the master of a shard, and waits until the shard is whole again.

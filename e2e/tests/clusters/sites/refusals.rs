@@ -2,13 +2,8 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
-    let mut sites =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "kept", "1"]).await?)).await?;
-    let [eu, us] = &mut sites;
-    let (right, own) = (us.cluster["spec"].clone(), us.line.address());
-    // A server without SITESYNC, as one of an older release is.
+/// The address of a server without SITESYNC, as one of an older release is.
+pub(super) async fn older_release() -> Result<String> {
     let old = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let old_address = old.local_addr()?.to_string();
     tokio::spawn(async move {
@@ -22,6 +17,16 @@ async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
             }
         }
     });
+    Ok(old_address)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
+    let mut sites =
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "kept", "1"]).await?)).await?;
+    let [eu, us] = &mut sites;
+    let (right, own) = (us.cluster["spec"].clone(), us.line.address());
+    let old_address = older_release().await?;
     let peer = |field: &str, value: Value| {
         let mut spec = right.clone();
         spec["sites"]["peers"][0][field] = value;
@@ -45,7 +50,7 @@ async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
     }
     let refused =
         us.change(|spec| spec["sites"]["mode"] = json!("ActiveActive")).await.unwrap_err().to_string();
-    assert!(refused.contains("spec.sites.mode") && refused.contains("Standby"), "{refused}");
+    assert!(refused.contains("spec.sites.mode") && refused.contains("after creation"), "{refused}");
     us.change(|spec| *spec = right.clone()).await?;
     us.says("InSync", "").await?;
 

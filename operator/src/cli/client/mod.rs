@@ -15,6 +15,7 @@ use rustyline::{Config, DefaultEditor};
 use super::reach::Reach;
 use super::{Failure, note, print};
 
+mod conflicts;
 mod history;
 mod link;
 mod login;
@@ -24,6 +25,7 @@ mod routing;
 mod scope;
 mod session;
 
+pub(super) use conflicts::Conflicts;
 pub(super) use link::{ANSWER_WITHIN, Link};
 pub(super) use login::{Login, Who};
 use pool::Pool;

@@ -1,0 +1,90 @@
+//! Sites come and go, and streams are lost.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_is_added_takes_over_as_the_primary_and_is_removed() -> Result<()> {
+    let mut mesh = Mesh::of(&[Size { shards: 2, nodes: 1 }, ONE], &json!({})).await?;
+    let mut load = Load::new(&mesh).await?;
+    load.write(&[EU, US], 1000).await;
+    load.during(&[EU, US], async {
+        mesh.start(Size { shards: 3, nodes: 1 }, 3, &json!({})).await?;
+        mesh.sites[AP].says("PeersDiffer", "spec.sites.peers").await?;
+        for own in [EU, US] {
+            let peers = mesh.peers(own, 3);
+            mesh.sites[own].change(|spec| spec["sites"]["peers"] = json!(peers)).await?;
+        }
+        mesh.in_sync().await
+    })
+    .await?;
+    load.check(&mesh).await;
+
+    let name_primary = async |mesh: &mut Mesh, name: &str| {
+        for site in &mut mesh.sites {
+            site.change(|spec| spec["sites"]["primary"] = json!(name)).await?;
+        }
+        Result::Ok(())
+    };
+    mesh.sites[EU].run(&["RPUSH", "queue", "eu"]).await;
+    mesh.all_say(&["LLEN", "queue"], 1).await;
+    name_primary(&mut mesh, "ap").await?;
+    until("the primary", async || mesh.sites[AP].ask::<()>(0, &["RPUSH", "queue", "ap"]).await.is_ok()).await;
+    mesh.all_say(&["LRANGE", "queue", "0", "-1"], ["eu", "ap"].map(str::to_owned)).await;
+    name_primary(&mut mesh, "eu").await?;
+
+    // Its last write reaches eu only through us.
+    mesh.cut(|reader, source| (reader, source) == (EU, AP));
+    mesh.sites[AP].run(&["SET", "last", "ap"]).await;
+    mesh.all_say(&["GET", "last"], "ap".to_owned()).await;
+    drop(mesh.sites.pop());
+    for own in [EU, US] {
+        let peers = mesh.peers(own, 2);
+        mesh.sites[own].change(|spec| spec["sites"]["peers"] = json!(peers)).await?;
+        until("the primary", async || mesh.sites[EU].ask::<()>(0, &["LPOP", "queue"]).await.is_ok()).await;
+    }
+    load.write(&[EU, US], 200).await;
+    load.check(&mesh).await;
+    assert!(load.failures.is_empty(), "{:?}", load.failures);
+    mesh.in_sync().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_the_stream_slots_are_merged_and_no_dead_key_returns() -> Result<()> {
+    let mesh = Mesh::of(&[ONE, Size { shards: 2, nodes: 1 }], &json!({})).await?;
+    let (mut load, large) = (Load::new(&mesh).await?, "x".repeat(1 << 20));
+    load.write(&[EU, US], 1000).await;
+    load.check(&mesh).await;
+    mesh.cut(|_, _| true);
+    load.write(&[EU, US], 1000).await;
+    for site in &mesh.sites {
+        for _ in 0..80 {
+            site.run(&["SET", "large", &large]).await;
+        }
+    }
+    let merges = || mesh.sites.iter().map(|site| site.link_log().matches("were merged").count());
+    let before: Vec<_> = merges().collect();
+    mesh.heal();
+    load.during(
+        &[EU, US],
+        until("merges", async || merges().zip(&before).all(|(now, before)| now > *before)),
+    )
+    .await;
+    load.check(&mesh).await;
+    assert!(load.failures.is_empty(), "{:?}", load.failures);
+    mesh.in_sync().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_that_has_lost_its_data_gets_it_back() -> Result<()> {
+    let mesh = Mesh::of(&[Size { shards: 2, nodes: 1 }, ONE], &json!({"storage": null})).await?;
+    let mut load = Load::new(&mesh).await?;
+    load.write(&[EU, US], 1000).await;
+    load.check(&mesh).await;
+    for (site, node) in [(EU, "eu-0-0"), (US, "us-0-0")] {
+        mesh.sites[site].local.kill(node).await?;
+        load.check(&mesh).await;
+        load.write(&[EU, US], 200).await;
+        load.check(&mesh).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! Local clusters as active-active sites.
+
+mod changes;
+mod faults;
+mod load;
+mod refusals;
+
+use self::load::Load;
+use super::*;
+
+const ALL_NAMES: [&str; 3] = ["eu", "us", "ap"];
+const AP: usize = 2;
+
+/// Active-active sites. `eu` is their primary.
+#[derive(Default)]
+struct Mesh {
+    sites: Vec<Site>,
+    /// `lines[reader][source]`.
+    lines: Vec<Vec<Arc<Line>>>,
+}
+
+fn peer(name: &str, line: &Arc<Line>) -> Value {
+    json!({"name": name, "address": line.address(), "secretRef": {"name": "peer"}})
+}
+
+fn active_cluster(name: &str, size: Size, peers: &[Value], rest: &Value) -> Value {
+    let mut rest = rest.clone();
+    rest["sites"] = json!({"self": name, "mode": "ActiveActive", "primary": "eu", "peers": peers});
+    patient_manifest(name, size.shards, size.nodes - 1, &rest)
+}
+
+impl Mesh {
+    /// Starts sites with the `rest` of their spec. Returns when all say that they are in sync.
+    async fn of(sizes: &[Size], rest: &Value) -> Result<Self> {
+        let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
+        let mut mesh = Self { lines: ALL_NAMES.map(lines).to_vec(), ..Self::default() };
+        for size in sizes {
+            mesh.start(*size, sizes.len(), rest).await?;
+        }
+        mesh.in_sync().await?;
+        Ok(mesh)
+    }
+
+    /// The peers of a site, if there are so many sites.
+    fn peers(&self, own: usize, count: usize) -> Vec<Value> {
+        let others = (0..count).filter(|other| *other != own);
+        others.map(|other| peer(ALL_NAMES[other], &self.lines[own][other])).collect()
+    }
+
+    /// Starts the next of so many sites.
+    async fn start(&mut self, size: Size, count: usize, rest: &Value) -> Result<()> {
+        let own = self.sites.len();
+        let cluster = active_cluster(ALL_NAMES[own], size, &self.peers(own, count), rest);
+        let local = match self.sites.first() {
+            Some(first) => first.local.beside(&with_secret(&cluster))?,
+            None => Local::up(&with_secret(&cluster)).await?,
+        };
+        let site = Site::new(local, cluster, size, self.lines[own][own].clone()).await?;
+        let port = site.local.processes().await?[0].port;
+        self.lines.iter().for_each(|lines| lines[own].lead_to(port));
+        self.sites.push(site);
+        Ok(())
+    }
+
+    /// Cuts the ways by which a site reads another, if this says so, and mends the others.
+    fn cut(&self, mut is_cut: impl FnMut(usize, usize) -> bool) {
+        for (reader, lines) in self.lines.iter().enumerate() {
+            lines.iter().enumerate().for_each(|(source, line)| line.cut(is_cut(reader, source)));
+        }
+    }
+
+    fn heal(&self) {
+        self.cut(|_, _| false);
+    }
+
+    async fn in_sync(&self) -> Result<()> {
+        for site in &self.sites {
+            site.says("InSync", "is active").await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a command has this reply at all sites.
+    async fn all_say<T: FromRedisValue + PartialEq>(&self, words: &[&str], wanted: T) {
+        for site in &self.sites {
+            let says = async || site.ask::<T>(0, words).await.is_ok_and(|found| found == wanted);
+            until(&format!("the reply to {words:?}"), says).await;
+        }
+    }
+}
