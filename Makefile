@@ -203,6 +203,7 @@ bench-backup: build ## Measure backup and restore beside BGSAVE and an upload on
 
 .PHONY: bench-active-active
 bench-active-active: build ## Measure SET and the memory of a string at an active-active site, beside an ordinary cluster
+	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench active-active
 
 .PHONY: bench-tiering

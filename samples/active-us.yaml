@@ -1,0 +1,30 @@
+# The site us of two local clusters that both take writes; docs/active-active.md starts them. On Kubernetes, `address` is that of the other
+# site's Service NAME-external.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: shop-login
+stringData:
+  password: change-me
+---
+apiVersion: kvcluster.io/v1alpha1
+kind: KvCluster
+metadata:
+  name: shop
+spec:
+  shards: 2
+  replicasPerShard: 1
+  storage:
+    volume:
+      size: 1Gi
+      retention: Delete
+  auth:
+    secretRef: {name: shop-login}
+  sites:
+    self: us
+    mode: ActiveActive
+    primary: eu
+    peers:
+      - name: eu
+        address: 127.0.0.1:7000
+        secretRef: {name: shop-login}
