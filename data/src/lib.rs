@@ -4,6 +4,7 @@
 //! directives are arguments of a command. One thread frees large values (`keyspace::LazyFree`); everything else runs on
 //! the caller's thread.
 
+pub mod active;
 pub mod command;
 pub mod keyspace;
 mod murmur;

@@ -7,7 +7,7 @@ use crate::keyspace::value::Str;
 
 crate::commands! { DataHandler, Bitmap;
     "bitfield" -2 [WRITE DENYOOM] => bitfield, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
-        variable: access_of_bitfield, acl: [BITMAP], proxy: Forward,
+        variable: access_of_bitfield, acl: [BITMAP], proxy: Forward, merge: Edit,
         summary: "Performs arbitrary bitfield integer operations on strings.",
         usage: "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | INCRBY encoding offset increment>]...",
         since: "3.2.0", complexity: "O(N) for N operations, unless the string has to grow.";

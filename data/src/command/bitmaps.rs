@@ -9,7 +9,7 @@ use crate::keyspace::Expire;
 use crate::resp::parse_i64;
 
 crate::commands! { DataHandler, Bitmap;
-    "setbit" 4 [WRITE DENYOOM] => setbit, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [BITMAP], proxy: Forward,
+    "setbit" 4 [WRITE DENYOOM] => setbit, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [BITMAP], proxy: Forward, merge: Edit,
         summary: "Sets or clears the bit at offset of the string value. Creates the key if it doesn't exist.",
         usage: "key offset value", since: "2.2.0", complexity: "O(1), unless the string has to grow.";
     "getbit" 3 [READONLY FAST] => getbit, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
@@ -24,7 +24,7 @@ crate::commands! { DataHandler, Bitmap;
         history: ["7.0.0" "The range can count bits: BYTE or BIT."];
     "bitop" -4 [WRITE DENYOOM LOOKUP] => bitop,
         keys: Range { first: 2, last: -1, step: 1 } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [BITMAP],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Performs bitwise operations on multiple strings, and stores the result.",
         usage: "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key...", since: "2.6.0",
         complexity: "O(N) for N bytes in all strings.";

@@ -9,23 +9,26 @@ use crate::keyspace::value::bloom::{BloomError, Plan, Scheme};
 use crate::rdb::{bloom_header, bloom_of_header, decode_bloom};
 
 crate::commands! { DataHandler, Bloom;
-    "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+    "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds an item to a Bloom filter, which is created if it does not exist.", usage: "key item",
         since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
-    "bf.madd" -3 [WRITE DENYOOM FAST] => madd, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+    "bf.madd" -3 [WRITE DENYOOM FAST] => madd, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds items to a Bloom filter, which is created if it does not exist.", usage: "key item...",
         since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
     "bf.insert" -2 [WRITE DENYOOM FAST] => insert, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+        merge: Primary,
         summary: "Adds items to a Bloom filter, which may be created with the given properties.",
         usage: "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION factor] [SEED seed] [TIGHTENING ratio] [VALIDATESCALETO count] [NONSCALING] [NOCREATE] [ITEMS item...]",
         since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
     "bf.reserve" -4 [WRITE DENYOOM FAST] => reserve, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+        merge: Primary,
         summary: "Creates an empty Bloom filter.", usage: "key error-rate capacity [EXPANSION factor | NONSCALING]",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
-    "bf.load" 3 [WRITE DENYOOM] => load, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+    "bf.load" 3 [WRITE DENYOOM] => load, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Creates a Bloom filter from the form that valkey-bloom has in its files.", usage: "key filter",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
     "bf.loadchunk" 4 [WRITE DENYOOM] => loadchunk, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
+        merge: Primary,
         summary: "Restores a part of a Bloom filter that BF.SCANDUMP has given.", usage: "key position chunk",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
     "bf.scandump" 3 [READONLY] => scandump, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,

@@ -52,6 +52,14 @@ impl Ctx<'_> {
         }
     }
 
+    /// Records the members that a command with [`Merge::Taken`](super::row::Merge::Taken) removes, if another site has to know.
+    #[inline]
+    pub(super) fn note_taken(&mut self, key: &[u8], members: impl FnOnce(&Self) -> Vec<Box<[u8]>>) {
+        if self.keyspace.is_active() {
+            self.effects.note_taken((key.into(), members(self)));
+        }
+    }
+
     /// Records that none of these keys holds a value of type `kind`, so that the client can wait for one.
     pub(super) fn wait(&mut self, keys: &[&[u8]], kind: &'static str, timeout_ms: u64) {
         let keys = keys.iter().map(|key| (*key).into()).collect();

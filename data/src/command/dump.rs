@@ -12,13 +12,13 @@ crate::commands! { DataHandler, Generic;
         summary: "Returns a serialized representation of the value stored at a key.", usage: "key", since: "2.6.0",
         complexity: "O(N) for a value of N bytes.", tips: "nondeterministic_output";
     "restore" -4 [WRITE DENYOOM] => restore, keys: FIRST [Overwrite(OW UPDATE)], acl: [KEYSPACE DANGEROUS],
-        proxy: Forward,
+        proxy: Forward, merge: Payload,
         summary: "Creates a key from the serialized representation of a value.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "2.6.0",
         complexity: "O(N) for a value of N bytes.",
         history: ["3.0.0" "New option: REPLACE.", "5.0.0" "New options: ABSTTL, IDLETIME and FREQ."];
     "restore-asking" -4 [WRITE DENYOOM ASKING] => restore, keys: FIRST [Overwrite(OW UPDATE)],
-        acl: [KEYSPACE DANGEROUS], proxy: Forward,
+        acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Payload,
         summary: "An internal command for migrating keys in a cluster.",
         usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]", since: "3.0.0",
         complexity: "O(N) for a value of N bytes.",

@@ -6,6 +6,9 @@ use crate::keyspace::value::stream::Past;
 /// A command as a list of arguments.
 pub type Argv = Vec<Vec<u8>>;
 
+/// A key, and members that were removed from it.
+pub(crate) type Taken = (Box<[u8]>, Vec<Box<[u8]>>);
+
 /// What a command waits for, if it found nothing and its client wants to wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
@@ -67,6 +70,8 @@ pub struct Effects {
     wait: Option<Box<Wait>>,
     rest: Option<Box<LongReply>>,
     events: Vec<(usize, Box<[u8]>, Event)>,
+    /// At an active-active site: the members that the command has chosen to remove, by key.
+    taken: Vec<Taken>,
     /// An earlier command, whose memory the next one uses again.
     spare: Vec<Argv>,
 }
@@ -78,7 +83,7 @@ impl Effects {
     }
 
     /// Records the event of a key in the database `db`.
-    pub(super) fn note(&mut self, db: usize, key: &[u8], event: Event) {
+    pub(crate) fn note(&mut self, db: usize, key: &[u8], event: Event) {
         self.events.push((db, key.into(), event));
     }
 
@@ -86,6 +91,14 @@ impl Effects {
     /// [notes touched keys](crate::keyspace::Keyspace::note_touched).
     pub fn take_events(&mut self) -> Vec<(usize, Box<[u8]>, Event)> {
         std::mem::take(&mut self.events)
+    }
+
+    pub(super) fn note_taken(&mut self, taken: Taken) {
+        self.taken.push(taken);
+    }
+
+    pub(crate) fn take_taken(&mut self) -> Vec<Taken> {
+        std::mem::take(&mut self.taken)
     }
 
     /// Records a command to replicate in place of the one that runs. Several calls add up, in order.

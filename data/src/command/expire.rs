@@ -5,26 +5,26 @@ use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 
 crate::commands! { DataHandler, Generic;
     "expire" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, true, ctx.now),
-        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward,
+        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Sets the expiration time of a key in seconds.", usage: "key seconds [NX | XX | GT | LT]",
         since: "1.0.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "pexpire" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, false, ctx.now),
-        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward,
+        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Sets the expiration time of a key in milliseconds.", usage: "key milliseconds [NX | XX | GT | LT]",
         since: "2.6.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "expireat" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, true, 0),
-        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward,
+        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Sets the expiration time of a key to a Unix timestamp.",
         usage: "key unix-time-seconds [NX | XX | GT | LT]", since: "1.2.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
     "pexpireat" -3 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, false, 0),
-        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward,
+        keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Sets the expiration time of a key to a Unix milliseconds timestamp.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT]", since: "2.6.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
-    "persist" 2 [WRITE FAST] => persist, keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward,
+    "persist" 2 [WRITE FAST] => persist, keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Removes the expiration time of a key.", usage: "key", since: "2.2.0", complexity: "O(1)";
     "ttl" 2 [READONLY FAST] => ttl, keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
         summary: "Returns the expiration time in seconds of a key.", usage: "key", since: "1.0.0", complexity: "O(1)",

@@ -12,26 +12,27 @@ use crate::keyspace::value::Hash;
 
 crate::commands! { DataHandler, Hash;
     "hexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Seconds),
-        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Lets fields of a hash expire after some seconds.",
         usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N) for M fields named, and N fields that expire.";
     "hpexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Millis),
-        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Lets fields of a hash expire after some milliseconds.",
         usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N) for M fields named, and N fields that expire.";
     "hexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixSeconds),
-        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Lets fields of a hash expire at a Unix time in seconds.",
         usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N) for M fields named, and N fields that expire.";
     "hpexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixMillis),
-        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Lets fields of a hash expire at a Unix time in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N) for M fields named, and N fields that expire.";
     "hpersist" -5 [WRITE FAST] => hpersist, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        merge: Never(FIELD_EXPIRY),
         summary: "Keeps fields of a hash from expiring.", usage: "key FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N) for M fields named, and N fields that expire.";
     "httl" -5 [READONLY FAST LAST_MEMBER] => |ctx, args| reply_expiry(ctx, args, Unit::Seconds),
@@ -51,11 +52,12 @@ crate::commands! { DataHandler, Hash;
         summary: "Returns the Unix times in milliseconds at which fields of a hash expire.",
         usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N) for N arguments.";
     "hgetex" -5 [WRITE FAST LOOKUP LAST_MEMBER] => hgetex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
-        proxy: Forward,
+        proxy: Forward, merge: Never(FIELD_EXPIRY),
         summary: "Returns fields of a hash, and may change when they expire.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field...",
         since: "8.0.0", complexity: "O(M log N) for M fields named, and N fields that expire.";
     "hsetex" -6 [WRITE DENYOOM FAST] => hsetex, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        merge: Never(FIELD_EXPIRY),
         summary: "Sets fields of a hash, and when they expire.",
         usage: "key [NX | XX] [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields <field value>...",
         since: "8.0.0", complexity: "O(M log N) for M fields named, and N fields that expire.";

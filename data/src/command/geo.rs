@@ -13,7 +13,7 @@ use crate::resp::{Protocol, Reply, format_float};
 
 crate::commands! { DataHandler, Geo;
     "geoadd" -5 [WRITE DENYOOM LAST_MEMBER RANKED] => geoadd, keys: FIRST [Value(RW UPDATE)], acl: [GEO],
-        proxy: Forward,
+        proxy: Forward, merge: Elements(|args| Named::scored(args, 2)),
         summary: "Adds one or more members to a geospatial index. The key is created if it doesn't exist.",
         usage: "key [NX | XX] [CH] <longitude latitude member>...", since: "3.2.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
@@ -30,7 +30,7 @@ crate::commands! { DataHandler, Geo;
     "georadius" -6 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| search(ctx, args, Form::Radius { may_store: true }),
         keys: FirstAndStore { options_at: 6 } [Value(RO ACCESS), Overwrite(OW UPDATE VARIABLE_FLAGS)], acl: [GEO],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Queries a geospatial index for members within a distance from a coordinate, optionally stores the result.",
         usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
@@ -46,7 +46,7 @@ crate::commands! { DataHandler, Geo;
     "georadiusbymember" -5 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| search(ctx, args, Form::ByMember { may_store: true }),
         keys: FirstAndStore { options_at: 5 } [Value(RO ACCESS), Overwrite(OW UPDATE VARIABLE_FLAGS)], acl: [GEO],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Queries a geospatial index for members within a distance from a member, optionally stores the result.",
         usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
@@ -67,7 +67,7 @@ crate::commands! { DataHandler, Geo;
         complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
         history: ["7.0.0" "Units can be written in capitals.", "9.0.0" "New option: BYPOLYGON."];
     "geosearchstore" -8 [WRITE DENYOOM LOOKUP] => |ctx, args| search(ctx, args, Form::SearchStore),
-        keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [GEO], proxy: Forward,
+        keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [GEO], proxy: Forward, merge: Whole,
         summary: "Queries a geospatial index for members inside an area of a box or a circle, optionally stores the result.",
         usage: "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON count <longitude latitude>...> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
         since: "6.2.0",

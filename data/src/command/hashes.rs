@@ -13,13 +13,16 @@ use crate::resp::{Protocol, parse_i64};
 
 crate::commands! { DataHandler, Hash;
     "hset" -4 [WRITE DENYOOM FAST MEMBER] => hset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 2, Always)),
         summary: "Creates or modifies the value of a field in a hash.", usage: "key <field value>...", since: "2.0.0",
         complexity: "O(N) for N arguments.",
         history: ["4.0.0" "One call takes several elements."];
     "hmset" -4 [WRITE DENYOOM FAST] => hmset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 2, Always)),
         summary: "Sets the values of multiple fields.", usage: "key <field value>...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
     "hsetnx" 4 [WRITE DENYOOM FAST MEMBER] => hsetnx, keys: FIRST [Value(RW INSERT)], acl: [HASH], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 2, IfChanged)),
         summary: "Sets the value of a field in a hash only when the field doesn't exist.", usage: "key field value",
         since: "2.0.0", complexity: "O(1)";
     "hget" 3 [READONLY FAST MEMBER] => hget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
@@ -40,10 +43,12 @@ crate::commands! { DataHandler, Hash;
         summary: "Returns all values in a hash.", usage: "key", since: "2.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
     "hdel" -3 [WRITE FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Deletes one or more fields and their values from a hash. Deletes the hash if no fields remain.",
         usage: "key field...", since: "2.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "One call takes several elements."];
     "hgetdel" -5 [WRITE FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
+        merge: Elements(|_| Named::from(4, 1, Always)),
         summary: "Returns the value of a field and deletes it from the hash.", usage: "key FIELDS numfields field...",
         since: "8.0.0", complexity: "O(N) for N arguments.";
     "hlen" 2 [READONLY FAST] => hlen, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
@@ -53,11 +58,11 @@ crate::commands! { DataHandler, Hash;
     "hexists" 3 [READONLY FAST MEMBER] => hexists, keys: FIRST [Value(RO)], acl: [HASH], proxy: Forward,
         summary: "Determines whether a field exists in a hash.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hincrby" 4 [WRITE DENYOOM FAST MEMBER] => hincrby, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
-        proxy: Forward,
+        proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
         summary: "Increments the integer value of a field in a hash by a number. Uses 0 as initial value if the field doesn't exist.",
         usage: "key field increment", since: "2.0.0", complexity: "O(1)";
     "hincrbyfloat" 4 [WRITE DENYOOM FAST] => hincrbyfloat, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
-        proxy: Forward,
+        proxy: Forward, merge: Elements(|_| Named::from(2, 2, Add(3))),
         summary: "Increments the floating point value of a field by a number. Uses 0 as initial value if the field doesn't exist.",
         usage: "key field increment", since: "2.6.0", complexity: "O(1)";
     "hrandfield" -2 [READONLY] => hrandfield, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,

@@ -9,37 +9,37 @@ use crate::keyspace::value::{End, List};
 
 crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
-        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "One call takes several elements."];
     "rpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, true),
-        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "One call takes several elements."];
     "lpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, false),
-        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Prepends one or more elements to a list only when the list exists.", usage: "key element...",
         since: "2.2.0", complexity: "O(N) for N arguments.",
         history: ["4.0.0" "One call takes several elements."];
     "rpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, false),
-        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Appends an element to a list only when the list exists.", usage: "key element...", since: "2.2.0",
         complexity: "O(N) for N arguments.",
         history: ["4.0.0" "One call takes several elements."];
     "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
-        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns the first elements in a list after removing it. Deletes the list if the last element was popped.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.",
         history: ["6.2.0" "New argument: a count."];
     "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
-        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns and removes the last elements of a list. Deletes the list if the last element was popped.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.",
         history: ["6.2.0" "New argument: a count."];
     "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
-        keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns multiple elements from a list after removing them. Deletes the list if the last element was popped.",
         usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
         complexity: "O(K + N) for K keys, and N elements taken.";
@@ -51,16 +51,16 @@ crate::commands! { DataHandler, List;
     "lindex" 3 [READONLY] => lindex, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
         summary: "Returns an element from a list by its index.", usage: "key index", since: "1.0.0",
         complexity: "O(N) for a list of N elements; O(1) near its ends.";
-    "lset" 4 [WRITE DENYOOM] => lset, keys: FIRST [Value(RW UPDATE)], acl: [LIST], proxy: Forward,
+    "lset" 4 [WRITE DENYOOM] => lset, keys: FIRST [Value(RW UPDATE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Sets the value of an element in a list by its index.", usage: "key index element", since: "1.0.0",
         complexity: "O(N) for a list of N elements; O(1) near its ends.";
-    "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward,
+    "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Inserts an element before or after another element in a list.",
         usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N) for a list of N elements.";
-    "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward,
+    "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes elements from a list. Deletes the list if the last element was removed.",
         usage: "key count element", since: "1.0.0", complexity: "O(N) for a list of N elements.";
-    "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward,
+    "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes elements from both ends a list. Deletes the list if all elements were trimmed.",
         usage: "key start stop", since: "1.0.0", complexity: "O(N) for N elements removed.";
     "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
@@ -68,34 +68,34 @@ crate::commands! { DataHandler, List;
         usage: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", since: "6.0.6",
         complexity: "O(N) for a list of N elements.";
     "lmove" 5 [WRITE DENYOOM] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
-        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns an element after popping it from one list and pushing it to another. Deletes the list if the last element was moved.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
     "rpoplpush" 3 [WRITE DENYOOM] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
-        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward,
+        keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns the last element of a list after removing and pushing it to another list. Deletes the list if the last element was popped.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";
     "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
-        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes and returns the first element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
         history: ["6.0.0" "The timeout can have a fraction."];
     "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
-        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes and returns the last element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
         history: ["6.0.0" "The timeout can have a fraction."];
     "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
-        keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward,
+        keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops the first element from one of multiple lists. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
         complexity: "O(K + N) for K keys, and N elements taken.";
     "blmove" 6 [WRITE DENYOOM BLOCKING] => blmove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST],
-        proxy: Forward,
+        proxy: Forward, merge: Primary,
         summary: "Pops an element from a list, pushes it to another list and returns it. Blocks until an element is available otherwise. Deletes the list if the last element was moved.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout", since: "6.2.0", complexity: "O(1)";
     "brpoplpush" 4 [WRITE DENYOOM BLOCKING] => brpoplpush, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)],
-        acl: [LIST], proxy: Forward,
+        acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops an element from a list, pushes it to another list and returns it. Block until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "source destination timeout", since: "2.2.0", complexity: "O(1)",
         history: ["6.0.0" "The timeout can have a fraction."];

@@ -36,6 +36,7 @@ pub mod row;
 mod sample;
 mod scan;
 mod sets;
+mod sites;
 mod sort;
 mod spec;
 mod streams;
@@ -81,4 +82,5 @@ pub const ROWS: &[&[row::Row<DataHandler>]] = &[
     geo::COMMANDS,
     streams::COMMANDS,
     blooms::COMMANDS,
+    sites::COMMANDS,
 ];

@@ -5,7 +5,7 @@
 //!
 //! ```
 //! kv_data::commands! { kv_data::command::DataHandler, String;
-//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward,
+//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Whole,
 //!         summary: "Empties a string.", usage: "key", since: "9.1.0", complexity: "O(1)";
 //! }
 //! ```
@@ -14,7 +14,7 @@
 //!
 //! ```compile_fail,E0080
 //! kv_data::commands! { kv_data::command::DataHandler, String;
-//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST, acl: [STRING], proxy: Forward,
+//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST, acl: [STRING], proxy: Forward, merge: Whole,
 //!         summary: "Empties a string.", usage: "key", since: "9.1.0", complexity: "O(1)";
 //! }
 //! ```
@@ -23,15 +23,17 @@
 //!
 //! ```compile_fail,E0080
 //! kv_data::commands! { kv_data::command::DataHandler, String;
-//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST [Overwrite(OW)], acl: [STRING], proxy: Forward,
+//!     "clear" 2 [WRITE] => |_, _| Ok(()), keys: FIRST [Overwrite(OW)], acl: [STRING], proxy: Forward, merge: Whole,
 //!         summary: "Empties a string.", usage: "key", since: "9.1.0", complexity: "O(1)";
 //! }
 //! ```
 
 mod handling;
+mod merge;
 mod rights;
 
 pub use handling::{Combine, Handling, Local, Split, Unavailable};
+pub use merge::{FIELD_EXPIRY, How, Merge, NO_KEYS, Named};
 pub use rights::{Access, Categories, KeyFlags, Need, Scope};
 
 use super::{Args, CommandSpec, Flags, KeySpec};
@@ -60,6 +62,8 @@ pub struct Details {
     pub acl: Categories,
     /// What the proxy does with the command.
     pub proxy: Handling,
+    /// What an active-active site does with the command, if it writes.
+    pub merge: Option<Merge>,
     /// The arguments. `[...]` is optional, `|` separates alternatives, `<...>` groups, and `...` repeats.
     pub usage: &'static str,
     /// How the time grows with the data, in the structures of this node. A packed collection counts as constant.
@@ -78,6 +82,7 @@ impl Details {
         scope: Scope::Keys,
         acl: Categories::empty(),
         proxy: Handling::Forward,
+        merge: None,
         usage: "",
         complexity: "",
         tips: "",
@@ -117,6 +122,11 @@ pub const fn check<H>(mut rows: &[Row<H>]) {
             "WRITE changes a key"
         );
         assert!(!changes || !flags.contains(Flags::READONLY), "READONLY changes no key");
+        let is_leaf = row.subcommands.is_empty();
+        assert!(
+            !is_leaf || flags.contains(Flags::WRITE) == row.details.merge.is_some(),
+            "WRITE needs its merge"
+        );
         check(row.subcommands);
         rows = rest;
     }
@@ -158,6 +168,7 @@ macro_rules! commands {
         $(scope: $scope:ident $(($finder:expr))?,)?
         acl: [$($category:ident)*],
         proxy: $proxy:ident $(($how:ident))?,
+        $(merge: $merge:expr,)?
         summary: $summary:literal, usage: $usage:literal, since: $since:literal, complexity: $complexity:literal
         $(, tips: $tips:literal)?
         $(, history: [$($version:literal $change:literal),+])?
@@ -188,6 +199,10 @@ macro_rules! commands {
                     use $crate::command::row::{Combine::*, Local::*, Split::*, Unavailable::*};
                     $how
                 }))?,
+                $(merge: Some({
+                    use $crate::command::row::{FIELD_EXPIRY, How::*, Merge::*, NO_KEYS, Named};
+                    $merge
+                }),)?
                 usage: $usage,
                 complexity: $complexity,
                 $(tips: $tips,)?

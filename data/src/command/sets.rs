@@ -10,10 +10,12 @@ use crate::keyspace::{At, Expire, Keyspace, WrongType};
 
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.", usage: "key member...",
         since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "One call takes several elements."];
     "srem" -3 [WRITE FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Removes one or more members from a set. Deletes the set if the last member was removed.",
         usage: "key member...", since: "1.0.0", complexity: "O(N) for N arguments.",
         history: ["2.4.0" "One call takes several elements."];
@@ -28,7 +30,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N) for N arguments.";
     "scard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Set::len), keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
         summary: "Returns the number of members in a set.", usage: "key", since: "1.0.0", complexity: "O(1)";
-    "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward,
+    "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
         summary: "Returns one or more random members from a set after removing them. Deletes the set if the last member was popped.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.", tips: "nondeterministic_output",
         history: ["3.2.0" "New argument: a count."];
@@ -37,6 +39,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output",
         history: ["2.6.0" "New argument: a count."];
     "smove" 4 [WRITE FAST] => smove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [SET], proxy: Forward,
+        merge: Elements(|_| Named::from(3, 1, IfChanged)),
         summary: "Moves a member from one set to another.", usage: "source destination member", since: "1.0.0",
         complexity: "O(1)";
     "sinter" -2 [READONLY] => sinter, keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
@@ -44,7 +47,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N * K) for K sets, of which the smallest has N members.", tips: "nondeterministic_output_order";
     "sinterstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sinterstore", |sets| collect(intersection(sets))),
-        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward,
+        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the intersect of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.";
     "sintercard" -3 [READONLY MOVABLE_KEYS] => sintercard, keys: NUMBERED [Value(RO ACCESS)], acl: [SET],
@@ -57,7 +60,7 @@ crate::commands! { DataHandler, Set;
         summary: "Returns the union of multiple sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
     "sunionstore" -3 [WRITE DENYOOM LOOKUP] => |ctx, args| store(ctx, args, "sunionstore", union),
-        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward,
+        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the union of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
     "sdiff" -2 [READONLY] => |ctx, args| combined(ctx, args, difference),
@@ -66,7 +69,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
     "sdiffstore" -3 [WRITE DENYOOM LOOKUP] =>
         |ctx, args| store(ctx, args, "sdiffstore", |sets| collect(difference(sets))),
-        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward,
+        keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the difference of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
     "sscan" -3 [READONLY] => sscan, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: AtMaster,
@@ -139,6 +142,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
         return Ok(members);
     }
     ctx.changed(key, Event::Set("spop"), members.len());
+    ctx.note_taken(key, |_| members.clone());
     if count > 1 && ctx.keyspace.peek(at, key).is_none() {
         ctx.replicate_removal(key);
     } else {

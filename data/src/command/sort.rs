@@ -13,7 +13,7 @@ use crate::resp::parse_f64;
 crate::commands! { DataHandler, Generic;
     "sort" -2 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] => |ctx, args| run(ctx, args, true),
         keys: FirstAndStore { options_at: 2 } [Value(RO ACCESS), Value(RO ACCESS UNKNOWN), Overwrite(OW UPDATE UNKNOWN)],
-        scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: Forward,
+        scope: KeyPatterns(pattern_option), acl: [SET SORTEDSET LIST DANGEROUS], proxy: Forward, merge: PrimaryResult,
         summary: "Sorts the elements in a list, a set, or a sorted set, optionally storing the result.",
         usage: "key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC | DESC] [ALPHA] [STORE destination]",
         since: "1.0.0", complexity: "O(N log N) for N elements; O(N) if they are not sorted.";

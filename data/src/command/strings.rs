@@ -10,7 +10,7 @@ crate::commands! { DataHandler, String;
     "get" 2 [READONLY FAST] => get, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
         summary: "Returns the string value of a key.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "set" -3 [WRITE DENYOOM BRIEF] => set, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
-        variable: access_of_set, acl: [STRING], proxy: Forward,
+        variable: access_of_set, acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Sets the string value of a key, ignoring its type. The key is created if it doesn't exist.",
         usage: "key value [NX | XX | IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "1.0.0", complexity: "O(1)",
@@ -18,51 +18,54 @@ crate::commands! { DataHandler, String;
             "6.2.0" "New options: GET, EXAT and PXAT.", "7.0.0" "NX can be combined with GET.",
             "8.1.0" "New option: IFEQ."];
     "setnx" 3 [WRITE DENYOOM FAST] => setnx, keys: FIRST [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward,
+        merge: Whole,
         summary: "Sets the string value of a key only when the key doesn't exist.", usage: "key value", since: "1.0.0",
         complexity: "O(1)";
     "setex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, true),
-        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward,
+        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Sets the string value and expiration time of a key. Creates the key if it doesn't exist.",
         usage: "key seconds value", since: "2.0.0", complexity: "O(1)";
     "psetex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, false),
-        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward,
+        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Sets both string value and expiration time in milliseconds of a key. The key is created if it doesn't exist.",
         usage: "key milliseconds value", since: "2.6.0", complexity: "O(1)";
     "getset" 3 [WRITE DENYOOM FAST LOOKUP] => getset, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Returns the previous string value of a key after setting it to a new value.", usage: "key value",
         since: "1.0.0", complexity: "O(1)";
     "getdel" 2 [WRITE FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,
+        merge: Whole,
         summary: "Returns the string value of a key after deleting the key.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
-    "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward,
+    "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Deletes a key if its string value is the given one.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
+        merge: Expiry,
         summary: "Returns the string value of a key after setting its expiration time.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
-    "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward,
+    "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Deletes a key, or only if it has or has not a given value.",
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
         complexity: "O(N) for N bytes of the key or the string.";
     "mget" -2 [READONLY FAST] => mget, keys: ALL [Value(RO ACCESS)], acl: [STRING], proxy: Split(Values),
         summary: "Atomically returns the string values of one or more keys.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard";
-    "mset" -3 [WRITE DENYOOM] => mset, keys: PAIRS [Overwrite(OW UPDATE)], acl: [STRING], proxy: Split(Pairs),
+    "mset" -3 [WRITE DENYOOM] => mset, keys: PAIRS [Overwrite(OW UPDATE)], acl: [STRING], proxy: Split(Pairs), merge: Whole,
         summary: "Atomically creates or modifies the string values of one or more keys.", usage: "<key value>...",
         since: "1.0.1", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
-    "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward,
+    "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Atomically modifies the string values of one or more keys only when all keys don't exist.",
         usage: "<key value>...", since: "1.0.1", complexity: "O(N) for N arguments.";
     "msetex" -4 [WRITE DENYOOM MOVABLE_KEYS] => msetex, keys: NumberedPairs { count_at: 1 } [Overwrite(OW UPDATE)],
-        acl: [STRING], proxy: Forward,
+        acl: [STRING], proxy: Forward, merge: Whole,
         summary: "Atomically sets the string values of one or more keys, with a shared expiration time, if all or none of them exist.",
         usage: "numkeys <key value>... [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "8.4.0", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
-    "append" 3 [WRITE DENYOOM FAST] => append, keys: FIRST [Value(RW INSERT)], acl: [STRING], proxy: Forward,
+    "append" 3 [WRITE DENYOOM FAST] => append, keys: FIRST [Value(RW INSERT)], acl: [STRING], proxy: Forward, merge: Edit,
         summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.", usage: "key value",
         since: "2.0.0", complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
     "strlen" 2 [READONLY FAST] => strlen, keys: FIRST [Value(RO)], acl: [STRING], proxy: Forward,
@@ -73,7 +76,7 @@ crate::commands! { DataHandler, String;
     "substr" 4 [READONLY] => getrange, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
         summary: "Returns a substring from a string value.", usage: "key start end", since: "1.0.0",
         complexity: "O(N) for N bytes in the range.";
-    "setrange" 4 [WRITE DENYOOM] => setrange, keys: FIRST [Value(RW UPDATE)], acl: [STRING], proxy: Forward,
+    "setrange" 4 [WRITE DENYOOM] => setrange, keys: FIRST [Value(RW UPDATE)], acl: [STRING], proxy: Forward, merge: Edit,
         summary: "Overwrites a part of a string value with another by an offset. Creates the key if it doesn't exist.",
         usage: "key offset value", since: "2.2.0",
         complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";

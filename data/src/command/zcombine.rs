@@ -33,21 +33,21 @@ crate::commands! { DataHandler, SortedSet;
     "zunionstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Union, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Stores the union of multiple sorted sets in a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
         complexity: "O(N + M log M) for N members in all sets, and M in the result.";
     "zinterstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Stores the intersect of multiple sorted sets in a key.",
         usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
         complexity: "O(N * K + M log M) for K sets, N members in the smallest, and M in the result.";
     "zdiffstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
-        proxy: Forward,
+        proxy: Forward, merge: Whole,
         summary: "Stores the difference of multiple sorted sets in a key.", usage: "destination numkeys key...",
         since: "6.2.0", complexity: "O(N + M log M) for N members in all sets, and M in the result.";
 }

@@ -17,7 +17,7 @@ crate::commands! { DataHandler, SortedSet;
         complexity: "O(log N + M) for a sorted set of N members, with M in the range.",
         history: ["6.2.0" "New options: BYSCORE, BYLEX, REV and LIMIT."];
     "zrangestore" -5 [WRITE DENYOOM LOOKUP] => zrangestore, keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)],
-        acl: [SORTEDSET], proxy: Forward,
+        acl: [SORTEDSET], proxy: Forward, merge: Whole,
         summary: "Stores a range of members from sorted set in a key.",
         usage: "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", since: "6.2.0",
         complexity: "O(log N + M log M) for a sorted set of N members, with M in the range.";
@@ -56,17 +56,17 @@ crate::commands! { DataHandler, SortedSet;
         summary: "Returns the number of members in a sorted set within a lexicographical range.", usage: "key min max",
         since: "2.8.9", complexity: "O(log N) for a sorted set of N members.";
     "zremrangebyrank" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
-        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a range of indexes. Deletes the sorted set if all members were removed.",
         usage: "key start stop", since: "2.0.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
     "zremrangebyscore" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
-        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a range of scores. Deletes the sorted set if all members were removed.",
         usage: "key min max", since: "1.2.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
     "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
-        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a lexicographical range. Deletes the sorted set if all members were removed.",
         usage: "key min max", since: "2.8.9",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
@@ -380,6 +380,13 @@ fn count(ctx: &mut Ctx<'_>, args: Args<'_>, by: By) -> CommandResult {
 
 fn remove(ctx: &mut Ctx<'_>, args: Args<'_>, by: By, event: &'static str) -> CommandResult {
     let bounds = Bounds::parse(by, args, 2, 3)?;
+    ctx.note_taken(args.at(1), |ctx| {
+        let set = ctx.keyspace.peek_as::<ZSet>(ctx.at(), args.at(1)).ok().flatten();
+        set.into_iter()
+            .flat_map(|set| set.range(bounds.positions(set, false)))
+            .map(|(_, member)| (*member).into())
+            .collect()
+    });
     let removed = ctx
         .keyspace
         .modify(ctx.at(), args.at(1), |set: &mut ZSet| set.remove_range(bounds.positions(set, false)))?;

@@ -10,17 +10,18 @@ use crate::resp::{Protocol, Reply, format_float};
 
 crate::commands! { DataHandler, SortedSet;
     "zadd" -4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zadd, keys: FIRST [Value(RW UPDATE)], acl: [SORTEDSET],
-        proxy: Forward,
+        proxy: Forward, merge: Elements(|args| Named::scored(args, 1)),
         summary: "Adds one or more members to a sorted set, or updates their scores. Creates the key if it doesn't exist.",
         usage: "key [NX | XX] [GT | LT] [CH] [INCR] <score member>...", since: "1.2.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
         history: ["2.4.0" "One call takes several elements.", "3.0.2" "New options: NX, XX, CH and INCR.",
             "6.2.0" "New options: GT and LT."];
     "zincrby" 4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zincrby, keys: FIRST [Value(RW ACCESS UPDATE)],
-        acl: [SORTEDSET], proxy: Forward,
+        acl: [SORTEDSET], proxy: Forward, merge: Elements(|_| Named::from(3, 1, Add(2))),
         summary: "Increments the score of a member in a sorted set.", usage: "key increment member", since: "1.2.0",
         complexity: "O(log N) for a sorted set of N members.";
     "zrem" -3 [WRITE FAST MEMBER RANKED] => zrem, keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward,
+        merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Removes one or more members from a sorted set. Deletes the sorted set if all members were removed.",
         usage: "key member...", since: "1.2.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
@@ -44,32 +45,33 @@ crate::commands! { DataHandler, SortedSet;
         usage: "key member [WITHSCORE]", since: "2.0.0", complexity: "O(log N) for a sorted set of N members.",
         history: ["7.2.0" "New option: WITHSCORE."];
     "zpopmin" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, false),
-        keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the lowest-scoring members from a sorted set after removing them. Deletes the sorted set if the last member was popped.",
         usage: "key [count]", since: "5.0.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
     "zpopmax" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, true),
-        keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the highest-scoring members from a sorted set after removing them. Deletes the sorted set if the last member was popped.",
         usage: "key [count]", since: "5.0.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
     "zmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
-        keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the highest- or lowest-scoring members from one or more sorted sets after removing them. Deletes the sorted set if the last member was popped.",
         usage: "numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
     "bzpopmin" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, false),
-        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes and returns the member with the lowest score from one or more sorted sets. Blocks until a member is available otherwise. Deletes the sorted set if the last element was popped.",
         usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
         history: ["6.0.0" "The timeout can have a fraction."];
     "bzpopmax" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, true),
-        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes and returns the member with the highest score from one or more sorted sets. Blocks until a member available otherwise.  Deletes the sorted set if the last element was popped.",
         usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
         history: ["6.0.0" "The timeout can have a fraction."];
     "bzmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
+        merge: Taken,
         summary: "Removes and returns a member by score from one or more sorted sets. Blocks until a member is available otherwise. Deletes the sorted set if the last element was popped.",
         usage: "timeout numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
         complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
@@ -276,6 +278,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], max: bool, count: usize) -> Result<Option
             popped.iter().for_each(|(_, member)| _ = set.remove(member));
         })?;
         ctx.changed(key, Event::SortedSet(if max { "zpopmax" } else { "zpopmin" }), popped.len());
+        ctx.note_taken(key, |_| popped.iter().map(|(_, member)| member.clone()).collect());
     }
     Ok(Some(popped))
 }

@@ -312,6 +312,18 @@ impl Db {
         self.change(seen, address.slot, |table, watch| table.set_expire(watch, place, key, expire_at))?
     }
 
+    /// See [`Page::set_dot`].
+    pub(super) fn set_dot(
+        &mut self,
+        seen: Seen<'_>,
+        address: Address,
+        place: Place,
+        key: &[u8],
+        dot: Option<kv_crdt::Dot>,
+    ) {
+        self.change(seen, address.slot, |table, watch| table.set_dot(watch, place, key, dot));
+    }
+
     /// Sets the record of use of an entry.
     pub(super) fn set_access(&mut self, address: Address, place: Place, access: u32) {
         let Some(table) = self.slot_mut(address.slot) else { return };

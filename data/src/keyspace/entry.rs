@@ -6,6 +6,10 @@
 //! flags | key length | stub length  | expiry    | access | key | stub         a value on disk
 //! 1       1 or 2       1 or 2         0, 5 or 8   0 or 3
 //! ```
+//!
+//! At an active-active site a dot may follow the lengths. They are then wide, so other entries pay nothing for that.
+
+use kv_crdt::Dot;
 
 use super::access::{Tracking, Usage};
 use super::tier::Stub;
@@ -33,6 +37,12 @@ const EXPIRES_WIDE: u8 = 1 << 5;
 const ACCESSED: u8 = 1 << 6;
 /// Flag: the value is on disk, and its place is taken by a [`Stub`].
 const COLD: u8 = 1 << 7;
+
+/// Flag in a wide key length: a dot follows the lengths.
+const DOTTED: u16 = 1 << 15;
+
+/// Where the dot is in an entry.
+pub(super) const DOT_AT: usize = 5;
 
 /// Times are counted from 2020-09-13 (here in Unix milliseconds), so that those of the next decades fit into 5 bytes.
 const EXPIRY_BASE: u64 = 1_600_000_000_000;
@@ -66,12 +76,14 @@ pub struct EntryRef<'a> {
     pub(super) access: Option<u32>,
     /// The bytes of the stub, if the value is only on disk.
     pub(super) cold: Option<&'a [u8]>,
+    /// The bytes of the dot, if the entry has one.
+    pub(super) dot: Option<&'a [u8; Dot::BYTES]>,
 }
 
 impl<'a> EntryRef<'a> {
     /// An entry that has its value.
     pub(crate) fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
-        Self { key, value, expire_at, access, cold: None }
+        Self { key, value, expire_at, access, cold: None, dot: None }
     }
 
     /// This entry with the value that was read for it.
@@ -83,6 +95,12 @@ impl<'a> EntryRef<'a> {
 impl EntryRef<'_> {
     pub(crate) fn access(&self) -> Option<u32> {
         self.access
+    }
+
+    /// At an active-active site: the dot of the key's atom, if it has only one.
+    #[inline]
+    pub(crate) fn dot(&self) -> Option<Dot> {
+        self.dot.map(|bytes| Dot::from_bytes(*bytes))
     }
 
     /// Whether the value is only on disk.
@@ -127,6 +145,7 @@ pub(super) struct Head {
     /// Expiry and use.
     pub(super) meta: Meta,
     len: u8,
+    is_dotted: bool,
 }
 
 impl Head {
@@ -157,7 +176,29 @@ impl Head {
             flags |= ACCESSED;
             len += 3;
         }
-        Self { flags, key_len, value_len, meta, len }
+        Self { flags, key_len, value_len, meta, len, is_dotted: false }
+    }
+
+    /// This head with room for a dot, or without. [`Head::write`] leaves the bytes of the dot as they are.
+    #[inline]
+    pub(super) fn dotted(self, is_dotted: bool) -> Self {
+        if is_dotted == self.is_dotted {
+            return self;
+        }
+        let plain = Self::new(self.kind(), self.key_len, self.value_len, self.meta);
+        let len = plain.len + Dot::BYTES as u8 + if plain.flags & WIDE == 0 { 2 } else { 0 };
+        if is_dotted { Self { flags: plain.flags | WIDE, len, is_dotted, ..plain } } else { plain }
+    }
+
+    #[inline]
+    pub(super) fn is_dotted(&self) -> bool {
+        self.is_dotted
+    }
+
+    /// The dot of the entry that `bytes` begin with.
+    #[inline]
+    pub(super) fn dot<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8; Dot::BYTES]> {
+        if self.is_dotted { bytes.get(DOT_AT..)?.first_chunk() } else { None }
     }
 
     /// The flags that say what the entry is, without those that say how its numbers are written.
@@ -168,17 +209,18 @@ impl Head {
     /// This head with another expiry.
     pub(super) fn expiring(self, expire_at: u64) -> Self {
         Self::new(self.kind(), self.key_len, self.value_len, Meta { expire_at, ..self.meta })
+            .dotted(self.is_dotted)
     }
 
     /// This head with another record of use.
     pub(super) fn accessed(self, access: u32) -> Self {
         let meta = Meta { access: Some(access), ..self.meta };
-        Self::new(self.kind(), self.key_len, self.value_len, meta)
+        Self::new(self.kind(), self.key_len, self.value_len, meta).dotted(self.is_dotted)
     }
 
     /// This head for a string that was changed in place, and now has `len` bytes.
     pub(super) fn edited(self, len: usize) -> Self {
-        Self::new(EDITED, self.key_len, len as u16, self.meta)
+        Self::new(EDITED, self.key_len, len as u16, self.meta).dotted(self.is_dotted)
     }
 
     /// This head for a stub of `len` bytes.
@@ -193,7 +235,7 @@ impl Head {
 
     /// This head with another object.
     pub(super) fn with_object(self, index: u16) -> Self {
-        Self::new(self.kind(), self.key_len, index, self.meta)
+        Self::new(self.kind(), self.key_len, index, self.meta).dotted(self.is_dotted)
     }
 
     /// Reads the head of the entry that `bytes` begin with.
@@ -205,9 +247,11 @@ impl Head {
             (u16::from(key_len), u16::from(value_len), rest, 3)
         } else {
             let (&[a, b, c, d], rest) = rest.split_first_chunk()?;
-            (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]), rest, 5)
+            let key_len = u16::from_le_bytes([a, b]);
+            let dot = if key_len & DOTTED == 0 { 0 } else { Dot::BYTES };
+            (key_len & !DOTTED, u16::from_le_bytes([c, d]), rest.get(dot..)?, (DOT_AT + dot) as u8)
         };
-        let mut meta = Meta::default();
+        let (mut meta, is_dotted) = (Meta::default(), usize::from(len) > DOT_AT);
         let mut rest = rest;
         if flags & EXPIRES != 0 {
             let (&[a, b, c, d, e], after) = rest.split_first_chunk()?;
@@ -223,7 +267,7 @@ impl Head {
             meta.access = Some(u32::from_le_bytes([a, b, c, 0]));
             len += 3;
         }
-        Some(Self { flags, key_len, value_len, meta, len })
+        Some(Self { flags, key_len, value_len, meta, len, is_dotted })
     }
 
     /// Writes the head to the beginning of `target`, which must have room for it. Returns the rest of `target`.
@@ -233,8 +277,9 @@ impl Head {
         let rest = if self.flags & WIDE == 0 {
             put(rest, [self.key_len as u8, self.value_len as u8])?
         } else {
-            let [[a, b], [c, d]] = [self.key_len.to_le_bytes(), self.value_len.to_le_bytes()];
-            put(rest, [a, b, c, d])?
+            let (flag, dot) = if self.is_dotted { (DOTTED, Dot::BYTES) } else { (0, 0) };
+            let [[a, b], [c, d]] = [(self.key_len | flag).to_le_bytes(), self.value_len.to_le_bytes()];
+            put(rest, [a, b, c, d])?.get_mut(dot..)?
         };
         let rest = if self.flags & EXPIRES != 0 {
             let [a, b, c, d, e, ..] = (self.meta.expire_at - EXPIRY_BASE).to_le_bytes();
@@ -329,7 +374,7 @@ mod tests {
                 Head::object(Some(&key[..1]), 700, Meta { access: Some(0), ..meta }),
                 Head::object(None, 0, meta),
             ];
-            for head in heads {
+            for head in heads.into_iter().flat_map(|head| [head, head.dotted(true)]) {
                 let mut bytes = vec![0; head.len()];
                 assert!(head.write(&mut bytes).is_some_and(|rest| rest.is_empty()));
                 assert_eq!(Head::read(&bytes), Some(head));

@@ -108,8 +108,9 @@ impl Keyspace {
         table.soonest = table.soonest.min(soonest);
         self.cursor = ExpiryCursor { db: at.db, slot, page: page + 1 };
         let expired = keys.len();
-        for key in keys {
-            self.expire_if_due(at, &key);
+        match &mut self.active {
+            Some(active) => active.due.extend(keys.into_iter().map(|key| (at.db, key))),
+            None => keys.iter().for_each(|key| self.expire_if_due(at, key)),
         }
         (ExpirySearch { looked_at, expired, round: false }, cost)
     }

@@ -101,11 +101,15 @@ impl Db {
         if entry.is_cold() {
             return self.relocate_cold(seen, key, (address, self.address(to, key)));
         }
-        let meta = Meta { expire_at: entry.expire_at, access: entry.access };
+        let (meta, dot) = (Meta { expire_at: entry.expire_at, access: entry.access }, entry.dot());
         let in_page = self.slot(from)?.object(place).is_none().then(|| entry.value.to_value());
         let value = self.remove(seen.again(), address, place)?.object.or(in_page)?;
         let mut scratch = Str::default();
-        self.insert(seen, self.address(to, key), None, key, NewValue::of(value, &mut scratch), meta);
+        let address = self.address(to, key);
+        self.insert(seen.again(), address, None, key, NewValue::of(value, &mut scratch), meta);
+        if dot.is_some() {
+            self.set_dot(seen, address, self.place(address, key)?.0, key, dot);
+        }
         Some(())
     }
 }

@@ -7,6 +7,7 @@
 //! which it began.
 
 mod access;
+mod active;
 mod changes;
 mod compaction;
 mod db;
@@ -40,6 +41,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
 pub use access::{Tracking, Usage};
+pub(crate) use active::Layer;
 pub use changes::Changes;
 pub use compaction::Compaction;
 use db::{Address, Db, Seen};
@@ -103,6 +105,9 @@ pub struct WrongType;
 /// All databases.
 pub struct Keyspace {
     dbs: Vec<Option<Box<Db>>>,
+    /// How many of them clients see. Only an active-active site has more.
+    databases: usize,
+    active: Option<Box<active::Active>>,
     expiry: ExpiryMode,
     expired: Vec<(usize, Box<[u8]>)>,
     expired_total: u64,
@@ -160,6 +165,8 @@ impl Keyspace {
     pub fn new(databases: usize) -> Self {
         Self {
             dbs: (0..databases).map(|_| None).collect(),
+            databases,
+            active: None,
             expiry: ExpiryMode::Delete,
             expired: Vec::new(),
             expired_total: 0,
@@ -209,7 +216,7 @@ impl Keyspace {
     #[inline]
     #[must_use]
     pub fn databases(&self) -> usize {
-        self.dbs.len()
+        self.databases
     }
 
     /// Number of keys in a database.
@@ -221,7 +228,7 @@ impl Keyspace {
     /// Number of keys in all databases.
     #[must_use]
     pub fn total(&self) -> usize {
-        self.dbs.iter().flatten().map(|db| db.len()).sum()
+        self.dbs.iter().take(self.databases).flatten().map(|db| db.len()).sum()
     }
 
     /// Whether no database holds a key.
@@ -240,7 +247,9 @@ impl Keyspace {
     #[must_use]
     pub fn used_memory(&self) -> usize {
         let parts = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
-        self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>() + parts
+        self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>()
+            + parts
+            + self.active.as_ref().map_or(0, |active| active.memory())
     }
 
     /// Sets what happens to expired keys.
@@ -539,6 +548,9 @@ impl Keyspace {
         if let Some(observer) = &mut self.observer {
             observer.before_flush(&all);
         }
+        if let Some(active) = &mut self.active {
+            **active = active::Active::default();
+        }
         let mut taken = Self::new(0);
         taken.dbs = self.dbs.iter_mut().map(Option::take).collect();
         taken
@@ -551,7 +563,7 @@ impl Keyspace {
 
     /// Like [`Keyspace::swap_databases`]. For `WATCH`, keys that have expired by `now` count as missing.
     pub fn swap_databases_at(&mut self, a: usize, b: usize, now: u64) -> bool {
-        if a.max(b) >= self.dbs.len() {
+        if a.max(b) >= self.databases {
             return false;
         }
         if a == b {
@@ -569,11 +581,12 @@ impl Keyspace {
 
     /// Replaces the data by the data of `loaded`. The observer, the expiry mode and the counters stay.
     pub fn replace_all(&mut self, loaded: Self) {
-        let databases = self.dbs.len().max(loaded.dbs.len());
+        let databases =
+            if loaded.is_active() { loaded.databases } else { self.databases.max(loaded.databases) };
         (0..databases).for_each(|db| self.touch_all(db, |_, key| loaded.locate(db, key).is_some()));
         self.flush_all(self.freer.lazily.replica_flush); // which forgets all addresses
-        self.dbs = loaded.dbs;
-        self.dbs.resize_with(databases, || None);
+        (self.dbs, self.databases, self.active) = (loaded.dbs, databases, loaded.active);
+        self.dbs.resize_with(databases.max(self.dbs.len()), || None);
         self.set_groups(self.groups.clone());
         self.expired.clear();
         self.lapsed.clear();

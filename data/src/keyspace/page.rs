@@ -13,10 +13,11 @@ mod tier;
 
 use std::sync::Arc;
 
+use kv_crdt::Dot;
 use kv_disk::Locator;
 use smallvec::SmallVec;
 
-use super::entry::{EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
+use super::entry::{DOT_AT, EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
 use super::prefetch;
 use super::tier::{Stub, placeholder};
 use super::value::{Bloom, Str, Stream, Tap, Value, ValueRef};
@@ -405,14 +406,21 @@ impl Page {
             }
             None => {
                 let (key, stub) = entry.split_at_checked(head.key_len())?;
-                return Some(EntryRef { key, value: placeholder(), expire_at, access, cold: Some(stub) });
+                return Some(EntryRef {
+                    key,
+                    value: placeholder(),
+                    expire_at,
+                    access,
+                    cold: Some(stub),
+                    dot: None,
+                });
             }
             Some(object) => {
                 let value = self.objects.as_ref()?.get(object)?.value().into();
                 (if head.is_key_in_object() { self.object_key(&head)? } else { entry }, value)
             }
         };
-        Some(EntryRef { key, value, expire_at, access, cold: None })
+        Some(EntryRef { key, value, expire_at, access, cold: None, dot: head.dot(tail) })
     }
 
     /// When the entry at a place expires; 0: never.
@@ -525,6 +533,13 @@ impl Page {
         offset
     }
 
+    /// Writes the dot of the entry at an offset, whose head has room for it.
+    fn write_dot(&mut self, offset: usize, dot: &[u8; Dot::BYTES]) {
+        if let Some(place) = self.bytes.get_mut(offset + DOT_AT..).and_then(<[u8]>::first_chunk_mut) {
+            *place = *dot;
+        }
+    }
+
     /// The most bytes that an entry can take in a page.
     pub(super) fn entry_len(key: &[u8], value: &NewValue<'_>, meta: Meta) -> usize {
         let key = (key.len() <= KEY_MAX).then_some(key);
@@ -610,6 +625,9 @@ impl Page {
             None => head,
         };
         let offset = self.write(&head, content.unwrap_or_default(), &[]);
+        if let Some(dot) = from.tail(index).and_then(|tail| head.dot(tail)) {
+            self.write_dot(offset, dot);
+        }
         self.set_lane(self.len(), from.tag(index), offset);
         self.count += 1;
         Ok(())

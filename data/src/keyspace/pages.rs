@@ -268,6 +268,21 @@ impl Pages {
         Some(())
     }
 
+    /// See [`Page::set_dot`].
+    pub(super) fn set_dot(
+        &mut self,
+        owner: &mut impl Owner,
+        mut place: Place,
+        key: &[u8],
+        dot: Option<kv_crdt::Dot>,
+    ) -> Option<()> {
+        while self.change(owner, place.page, |page| page.set_dot(place.index, dot))?.is_err() {
+            self.split_next(owner);
+            place = self.find(owner.hash(key), key)?;
+        }
+        Some(())
+    }
+
     /// Sets the record of use of an entry. The owner is not told, because the data stays the same.
     pub(super) fn set_access(&mut self, place: Place, access: u32) {
         self.change_unseen(place.page, |page| page.set_access(place.index, access));

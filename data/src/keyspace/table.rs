@@ -195,6 +195,17 @@ impl SlotTable {
         Some(before)
     }
 
+    /// See [`Page::set_dot`].
+    pub(super) fn set_dot(
+        &mut self,
+        watch: &mut Watch<'_>,
+        place: Place,
+        key: &[u8],
+        dot: Option<kv_crdt::Dot>,
+    ) {
+        self.pages.set_dot(watch, place, key, dot);
+    }
+
     /// Sets the record of use of an entry. The observer is not told, because the data stays the same.
     pub(super) fn set_access(&mut self, place: Place, access: u32) {
         self.pages.set_access(place, access);

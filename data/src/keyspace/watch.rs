@@ -79,6 +79,11 @@ impl Watches {
         }
     }
 
+    /// Forgets all touched keys but the first `count`.
+    pub(super) fn untouch(&mut self, count: usize) {
+        self.touched.truncate(count);
+    }
+
     /// Records a change of a key.
     pub(super) fn mark(&mut self, db: usize, key: &[u8], change: Change) {
         if let Some(changes) = &mut self.changes {

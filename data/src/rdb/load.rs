@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kv_core::slot::Slot;
+use kv_crdt::Dot;
 
 use super::pace;
 use super::reader::{Found, NO_DISK, read_all};
@@ -57,7 +58,8 @@ pub fn load_after(
     let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let (at, began) = (At { db: 0, now }, Instant::now());
     let (strings, bytes, segments, spilling) = Default::default();
-    let mut loader = Loader { keyspace, at, strings, bytes, began, keys: 0, segments, spilling, floor: 0 };
+    let mut loader =
+        Loader { keyspace, at, strings, bytes, began, keys: 0, segments, spilling, floor: 0, dot: None };
     let mut prepare = Some(prepare);
     let parts = loader.keyspace.tier().map(|tier| Arc::clone(&tier.parts));
     let failures = parts.as_ref().map(|parts| (parts, parts.failures()));
@@ -73,6 +75,18 @@ pub fn load_after(
         Found::Item(item) => {
             prepare.take().map_or(Ok(()), |prepare| prepare(item.aux)).map_err(RdbErrorKind::Io)?;
             loader.insert(item)
+        }
+        Found::Contexts(databases, _) if databases != loader.keyspace.databases() => {
+            Err(RdbErrorKind::Unsupported("a file of an active-active site with another number of databases"))
+        }
+        Found::Contexts(_, contexts) => {
+            let active = loader.keyspace.active_mut();
+            contexts.into_iter().for_each(|(slot, context)| active.set_context(slot, context));
+            Ok(())
+        }
+        Found::Dot(dot) => {
+            loader.dot = Some(dot);
+            Ok(())
         }
         Found::Segment { number, id } => loader.check_segment(number, id),
         Found::Cold { db, key, stub, expire_at, usage } => {
@@ -115,6 +129,8 @@ struct Loader {
     /// See [`Keyspace::spill_loaded`].
     spilling: Spilling,
     floor: usize,
+    /// The dot of the next item.
+    dot: Option<Dot>,
 }
 
 impl Loader {
@@ -138,7 +154,7 @@ impl Loader {
         self.keys += 1;
         pace::LOADING.keep(self.began, self.keys);
         let db = usize::try_from(number).unwrap_or(usize::MAX);
-        if db >= self.keyspace.databases() {
+        if db >= self.keyspace.stored_databases() {
             return Err(RdbErrorKind::Database(number));
         }
         if db != self.at.db {
@@ -150,7 +166,8 @@ impl Loader {
 
     fn insert(&mut self, item: Item<'_>) -> Result<(), RdbErrorKind> {
         self.begin_key(item.db)?;
-        let is_batched = matches!(item.content, Content::Text(text) if text.len() <= LONGEST_BATCHED);
+        let is_batched = self.dot.is_none()
+            && matches!(item.content, Content::Text(text) if text.len() <= LONGEST_BATCHED);
         if self.strings.is_empty() || !is_batched {
             self.make_room()?;
         }
@@ -172,6 +189,9 @@ impl Loader {
             Content::Collection(value) => {
                 self.keyspace.load(self.at, item.key, value, item.expire_at, item.usage);
             }
+        }
+        if let Some(dot) = self.dot.take() {
+            self.keyspace.set_dot(self.at.db, item.key, Some(dot));
         }
         Ok(())
     }

@@ -89,6 +89,10 @@ mod opcode {
     pub const COLD_KEY: u8 = 225;
     /// Our own, likewise: a key and its parts.
     pub const PARTED_KEY: u8 = 226;
+    /// Our own, before the first key of an active-active site: the number of databases that clients see, and the contexts of the slots.
+    pub const CONTEXTS: u8 = 227;
+    /// Our own, likewise: the dot of the next key.
+    pub const DOT: u8 = 228;
     /// In the dialect of Redis.
     pub const KEY_META: u8 = 243;
     /// In the dialect of Valkey.

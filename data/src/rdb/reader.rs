@@ -4,6 +4,8 @@ use std::io::BufRead;
 use std::sync::Arc;
 
 use kv_core::id::Epoch;
+use kv_core::slot::Slot;
+use kv_crdt::{Context, Dot, Wire};
 
 use super::source::Source;
 use super::{
@@ -56,7 +58,7 @@ impl Item<'_> {
 }
 
 /// Reads a whole snapshot with its checksum, and passes every item to `show`. It consumes no input behind the snapshot.
-/// Returns the auxiliary fields.
+/// Returns the auxiliary fields. Of an active-active site it shows what clients see.
 ///
 /// # Errors
 /// If the snapshot is not valid, or if `show` refuses an item. The caller must then discard the items it got.
@@ -64,7 +66,16 @@ pub fn read(
     input: impl BufRead,
     mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
-    read_all(input, None, |found| if let Found::Item(item) = found { show(item) } else { Err(NO_DISK) })
+    let mut shown = u64::MAX;
+    read_all(input, None, |found| match found {
+        Found::Item(item) if item.db < shown => show(item),
+        Found::Contexts(databases, _) => {
+            shown = databases as u64;
+            Ok(())
+        }
+        Found::Item(_) | Found::Dot(_) => Ok(()),
+        _ => Err(NO_DISK),
+    })
 }
 
 /// The error for a snapshot that names values on disk, where there are none.
@@ -74,6 +85,10 @@ pub(super) const NO_DISK: RdbErrorKind =
 /// What a snapshot holds.
 pub(super) enum Found<'a> {
     Item(Item<'a>),
+    /// The snapshot is of an active-active site, whose clients see this many databases.
+    Contexts(usize, Vec<(Slot, Context)>),
+    /// The dot of the next item.
+    Dot(Dot),
     Segment {
         number: u64,
         id: u64,
@@ -134,6 +149,15 @@ pub(super) fn read_all(
             opcode::KEY_META if dialect == Dialect::Redis => {
                 skip_key_meta(&mut source)?;
                 aux.left_out = aux.left_out.saturating_add(1);
+            }
+            opcode::CONTEXTS => {
+                source.string(&mut text)?;
+                let (databases, contexts) =
+                    Wire::decode(&text).map_err(|_| source.corrupt("the contexts of the slots"))?;
+                show(Found::Contexts(databases, contexts)).map_err(|kind| source.error(kind))?;
+            }
+            opcode::DOT => {
+                show(Found::Dot(Dot::from_bytes(source.array()?))).map_err(|kind| source.error(kind))?
             }
             opcode::SEGMENT if aux.aof_base => {
                 let (number, id) = (source.length()?, u64::from_le_bytes(source.array()?));

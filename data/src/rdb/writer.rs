@@ -4,6 +4,8 @@
 //! copying their bytes. Compression and the checksum take longer. A [`Finisher`](super::Finisher) adds them, and can do
 //! so on another thread.
 
+use kv_crdt::Wire;
+
 use super::{Aux, Dialect, Layout, Text, WRITTEN_VERSION, blooms, kind, lzf, opcode};
 use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Stream};
@@ -187,7 +189,14 @@ impl RdbWriter {
     /// dialect, and the first version with such fields.
     #[must_use]
     pub fn begin_for(aux: &Aux, keyspace: &Keyspace) -> Self {
-        Self::begin(aux, keyspace.tracking()).in_dialect(keyspace.dialect(), keyspace.has_expiring_fields())
+        let mut writer = Self::begin(aux, keyspace.tracking())
+            .in_dialect(keyspace.dialect(), keyspace.has_expiring_fields());
+        if let Some(active) = keyspace.active() {
+            let contexts: Vec<_> = active.contexts().map(|(slot, context)| (slot, context.clone())).collect();
+            writer.out.bytes.push(opcode::CONTEXTS);
+            writer.out.plain_string(&(keyspace.databases(), contexts).encode());
+        }
+        writer
     }
 
     /// Gives a snapshot that has just begun this dialect, and the first version with fields that expire if it has any.
@@ -243,6 +252,10 @@ impl RdbWriter {
         if entry.expire_at != 0 {
             self.out.bytes.push(opcode::EXPIRE_TIME_MS);
             self.out.bytes.extend_from_slice(&entry.expire_at.to_le_bytes());
+        }
+        if let Some(dot) = entry.dot() {
+            self.out.bytes.push(opcode::DOT);
+            self.out.bytes.extend_from_slice(&dot.to_bytes());
         }
         match entry.usage(self.tracking, self.now) {
             Some(Usage::Idle(seconds)) => {

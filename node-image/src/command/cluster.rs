@@ -41,7 +41,7 @@ kv_data::commands! { ServerHandler, Cluster;
                 summary: "Has the replica take the place of its master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
                 complexity: "O(N + S) for N nodes and S slots.";
             "cluster|flushslot" -3 [WRITE ADMIN], keys: None, scope: AllDatabases, acl: [KEYSPACE],
-                proxy: Refuse(NoCluster),
+                proxy: Refuse(NoCluster), merge: Never(NO_KEYS),
                 summary: "Deletes all keys of a slot.", usage: "slot [ASYNC | SYNC]", since: "9.0.0",
                 complexity: "O(N) for N keys; with ASYNC another thread frees them.";
             "cluster|flushslots" 2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),

@@ -140,6 +140,9 @@ fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if (!server.may_originate() || server.is_standby()) && !server.is_writable_replica() {
         return Err(CommandError::text("READONLY You can't write against a read only replica."));
     }
+    if server.keyspace.is_active() {
+        return Err(CommandError::text("ERR DEBUG POPULATE is not available in an active-active cluster"));
+    }
     let count = args.integer(2)?;
     let size = if args.len() > 4 { usize::try_from(args.integer(4)?).unwrap_or(0) } else { 0 };
     if size > server.settings.max_bulk {

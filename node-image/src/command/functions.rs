@@ -23,14 +23,14 @@ kv_data::commands! { ServerHandler, Scripting;
         summary: "A container for function commands.", usage: "", since: "7.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
-            "function|delete" 3 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
+            "function|delete" 3 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes a library.", usage: "library-name", since: "7.0.0",
                 complexity: "O(N) for N scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|dump" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Returns all libraries in a form for FUNCTION RESTORE.", usage: "", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.";
-            "function|flush" -2 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
+            "function|flush" -2 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes all libraries.", usage: "[ASYNC | SYNC]", since: "7.0.0",
                 complexity: "O(N) for N scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
@@ -43,10 +43,12 @@ kv_data::commands! { ServerHandler, Scripting;
                 summary: "Describes the libraries.", usage: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
                 since: "7.0.0", complexity: "O(N) for N scripts or functions.", tips: "nondeterministic_output_order";
             "function|load" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
+                merge: Primary,
                 summary: "Creates a library.", usage: "[REPLACE] function-code", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|restore" -3 [WRITE DENYOOM NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First),
+                merge: Primary,
                 summary: "Creates the libraries that FUNCTION DUMP returned.",
                 usage: "serialized-value [FLUSH | APPEND | REPLACE]", since: "7.0.0",
                 complexity: "O(N) for N bytes of source.",

@@ -1,6 +1,7 @@
-//! `SITESYNC` for the link of the other site, and `KV SITE` for that of this one. See [`kv_core::sites`].
+//! `SITESYNC` for the link of the other site, and `KV SITE` for that of this one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
 
 use kv_core::id::ClusterUid;
+use kv_data::active::conflicts;
 
 use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
@@ -21,6 +22,36 @@ fn compressed(bytes: &[u8]) -> Result<Vec<u8>, CommandError> {
     zstd::bulk::compress(bytes, LEVEL).map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
+/// Replies with a message and with compressed bytes.
+fn reply_with_bytes(
+    server: &mut Server,
+    key: ClientKey,
+    message: &impl serde::Serialize,
+    bytes: &[u8],
+) -> CommandResult {
+    let (message, bytes) = (json(message)?, compressed(bytes)?);
+    let mut reply = server.reply(key);
+    reply.array(2);
+    reply.bulk(&message);
+    reply.bulk(&bytes);
+    Ok(())
+}
+
+/// Fails if a subcommand is for the other mode of `spec.sites`.
+fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
+    let is_for_active = match name {
+        b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
+        | b"heard" | b"functions" => true,
+        b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
+        _ => return Ok(()),
+    };
+    match (is_for_active, server.is_active_site()) {
+        (true, false) => Err(CommandError::text("WRONGMODE this cluster is not active-active")),
+        (false, true) => Err(CommandError::text("WRONGMODE this cluster is active-active")),
+        _ => Ok(()),
+    }
+}
+
 /// Checks that the UID and the shard from this argument on are those of this node.
 fn check_target(server: &Server, args: Args<'_>, index: usize) -> CommandResult {
     let uid = ClusterUid(args.text(index)?.to_owned());
@@ -31,7 +62,24 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if args.len() >= 4 {
         check_target(server, args, 2)?;
     }
-    let text = match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+    let name = args.at(1).to_ascii_lowercase();
+    check_mode(server, &name)?;
+    let text = match (name.as_slice(), args.len()) {
+        (b"state", 4) => json(&server.active_state()?)?,
+        (b"updates", 8) => {
+            let from = (args.text(5)?, unsigned(args, 6)?);
+            let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;
+            return reply_with_bytes(server, key, &state, &bytes);
+        }
+        (b"contexts", 5) => {
+            let (state, bytes) = server.contexts_for(args.text(4)?)?;
+            return reply_with_bytes(server, key, &state, &bytes);
+        }
+        (b"copy", 6) => {
+            let (slots, bytes) = server.copies_for(args.text(4)?, args.at(5))?;
+            return reply_with_bytes(server, key, &slots, &bytes);
+        }
+        (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,
         (b"masters", 2) => {
             let Some(side) = server.clients.get(key).map(|client| client.side) else { return Ok(()) };
             json(&server.site_masters(side)?)?
@@ -40,12 +88,7 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         (b"read", 7) => {
             let (status, bytes) =
                 server.read_for_site(args.text(4)?, unsigned(args, 5)?, unsigned(args, 6)?)?;
-            let (status, bytes) = (json(&status)?, compressed(&bytes)?);
-            let mut reply = server.reply(key);
-            reply.array(2);
-            reply.bulk(&status);
-            reply.bulk(&bytes);
-            return Ok(());
+            return reply_with_bytes(server, key, &status, &bytes);
         }
         (b"snapshot", 5) => json(&server.snapshot_for_site(parse(args.at(4), "slots")?)?)?,
         (b"next", 5) => {
@@ -67,12 +110,28 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
 
 pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     check_target(server, args, 3)?;
-    match (args.at(2).to_ascii_lowercase().as_slice(), args.len()) {
-        (b"status", 5) => {
-            let text = json(&server.site_status()?)?;
-            server.reply(key).bulk(&text);
-            return Ok(());
+    let name = args.at(2).to_ascii_lowercase();
+    check_mode(server, &name)?;
+    let text = match (name.as_slice(), args.len()) {
+        (b"status", 5) => json(&server.site_status()?)?,
+        (b"state", 5) => json(&server.active_state()?)?,
+        (b"update", 6..) => json(&server.take_peer_updates(args.text(5)?, args.from(6))?)?,
+        (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
+        _ => return order(server, &name, args).map(|()| server.reply(key).ok()),
+    };
+    server.reply(key).bulk(&text);
+    Ok(())
+}
+
+/// The subcommands of `KV SITE` that have no answer.
+fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
+    match (name, args.len()) {
+        (b"merge", 7) => {
+            let copies = zstd::stream::decode_all(args.at(6)).map_err(|_| kv_crdt::Malformed)?;
+            server.merge_copies(args.text(5)?, &copies)?;
         }
+        (b"heard", 7) => server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?,
+        (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,
         (b"synced", 7) => server.note_synced(unsigned(args, 5)?, unsigned(args, 6)?)?,
@@ -80,6 +139,5 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         (b"libraries", 7) => server.replace_libraries(unsigned(args, 5)?, args.at(6))?,
         _ => return Err(CommandError::Syntax),
     }
-    server.reply(key).ok();
     Ok(())
 }

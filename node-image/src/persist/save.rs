@@ -181,7 +181,7 @@ fn write_all(keyspace: &Keyspace, path: &Path, aux: &Aux, options: SaveOptions) 
     let mut file = SnapshotFile::create(path, options)?;
     let mut writer = RdbWriter::begin_for(aux, keyspace);
     let mut cold = ColdValues::of(keyspace, aux, &writer);
-    for db in 0..keyspace.databases() {
+    for db in 0..keyspace.stored_databases() {
         let mut from = 0;
         while let Some(slot) = keyspace.next_occupied_slot(db, from).filter(|&slot| slot < SLOT_COUNT) {
             for entry in keyspace.slot_entries(db, slot) {

@@ -235,11 +235,11 @@ impl Walk {
                 self.step_part(keyspace);
                 continue;
             }
-            if self.db >= keyspace.databases() && !self.parted.is_empty() {
+            if self.db >= keyspace.stored_databases() && !self.parted.is_empty() {
                 self.step_parted(keyspace);
                 continue;
             }
-            if self.db >= keyspace.databases() {
+            if self.db >= keyspace.stored_databases() {
                 match self.cold.as_mut().map_or(Ok(true), |cold| cold.finish(&mut self.writer)) {
                     Ok(false) if self.is_due() => continue,
                     Ok(false) => {}

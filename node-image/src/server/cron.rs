@@ -68,6 +68,7 @@ impl Server {
         self.tend_link();
         self.tend_adoption();
         self.tend_site();
+        self.tend_active_site();
         self.drop_silent_replicas();
         self.tend_clients();
         self.close_misdirected();

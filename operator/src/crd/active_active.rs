@@ -13,8 +13,7 @@ const POLICY: &str = "maxmemory-policy";
 const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
 const NO_EVICTION: &str = "must be noeviction with spec.sites.mode ActiveActive";
 const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
-const FIXED_MODE: &str =
-    "cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`";
+const FIXED_MODE: &str = "cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`";
 
 fn sites(spec: &KvClusterSpec) -> Option<Sites> {
     spec.added::<Sites>().filter(|sites| sites.mode == Mode::ActiveActive)
@@ -25,7 +24,8 @@ fn sites(spec: &KvClusterSpec) -> Option<Sites> {
 pub(super) fn root_rules() -> impl Iterator<Item = Value> {
     let [is, was] = ["self", "oldSelf"]
         .map(|root| format!("(has({root}.spec.sites) && {root}.spec.sites.mode == 'ActiveActive')"));
-    let has_directive = |root: &str, name: &str| format!("(has({root}.spec.config) && '{name}' in {root}.spec.config)");
+    let has_directive =
+        |root: &str, name: &str| format!("(has({root}.spec.config) && '{name}' in {root}.spec.config)");
     let has_groups = |root: &str| format!("(has({root}.spec.keyGroups) && size({root}.spec.keyGroups) > 0)");
     let stays = |has: &dyn Fn(&str) -> String, path: &str| {
         let (now, before) = (has("self"), has("oldSelf"));
@@ -33,17 +33,32 @@ pub(super) fn root_rules() -> impl Iterator<Item = Value> {
     };
     let rules = [
         ("spec.sites.mode", FIXED_MODE, format!("{is} == {was}")),
-        ("spec.sites.self", FIXED, format!("!({is} && {was}) || self.spec.sites.self == oldSelf.spec.sites.self")),
+        (
+            "spec.sites.self",
+            FIXED,
+            format!("!({is} && {was}) || self.spec.sites.self == oldSelf.spec.sites.self"),
+        ),
         ("spec.keyGroups", FIXED, stays(&has_groups, "spec.keyGroups")),
-        ("spec.config.databases", FIXED, stays(&|root| has_directive(root, "databases"), "spec.config['databases']")),
+        (
+            "spec.config.databases",
+            FIXED,
+            stays(&|root| has_directive(root, "databases"), "spec.config['databases']"),
+        ),
         ("spec.backup", EXCLUDED, format!("!{is} || !has(self.spec.backup)")),
         ("spec.restore", EXCLUDED, format!("!{is} || !has(self.spec.restore)")),
         ("spec.source", EXCLUDED, format!("!{is} || !has(self.spec.source)")),
-        ("spec.storage.tiering", EXCLUDED, format!("!{is} || !has(self.spec.storage) || !has(self.spec.storage.tiering)")),
+        (
+            "spec.storage.tiering",
+            EXCLUDED,
+            format!("!{is} || !has(self.spec.storage) || !has(self.spec.storage.tiering)"),
+        ),
         (
             "spec.config.maxmemory-policy",
             NO_EVICTION,
-            format!("!{is} || !{} || string(self.spec.config['{POLICY}']) == 'noeviction'", has_directive("self", POLICY)),
+            format!(
+                "!{is} || !{} || string(self.spec.config['{POLICY}']) == 'noeviction'",
+                has_directive("self", POLICY)
+            ),
         ),
     ];
     rules.into_iter().map(|(field, why, rule)| json!({ "rule": rule, "message": format!("{field} {why}") }))

@@ -62,6 +62,7 @@ mod validate;
 
 pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 
+pub(crate) use active_active::active_active_refusals;
 #[cfg(feature = "kubernetes")]
 pub(crate) use added::FIELDS as ADDED_FIELDS;
 #[cfg(feature = "kubernetes")]
@@ -97,7 +98,6 @@ pub(crate) use schema::{backup_definition, template_of, yaml_of};
 pub use schema::{definition, definition_template, definition_yaml};
 pub use service::{IpFamily, IpFamilyPolicy, Service};
 pub use service_template::ServiceTemplate;
-pub(crate) use active_active::active_active_refusals;
 pub(crate) use sites::{SITES_IN_SYNC, SitePeer, Sites};
 pub use source::{Source, SourceMaster, Writers};
 pub(crate) use state::WantedState;

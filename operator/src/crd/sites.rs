@@ -166,7 +166,9 @@ impl Findings {
         if sites.mode == Mode::Standby {
             self.require(count == 1, "spec.sites.peers", || format!("{ONE_PEER}, not {count}"));
         } else {
-            self.require(count <= MOST_PEERS, "spec.sites.peers", || format!("may have {MOST_PEERS} sites, not {count}"));
+            self.require(count <= MOST_PEERS, "spec.sites.peers", || {
+                format!("may have {MOST_PEERS} sites, not {count}")
+            });
             self.require(sites.force_epoch.is_none(), "spec.sites.forceEpoch", || NO_FORCE.to_owned());
         }
         for (index, peer) in sites.peers.iter().enumerate() {
@@ -188,11 +190,9 @@ impl Findings {
             )
         });
         for (field, name) in ["secretRef", "caSecretRef"].into_iter().zip(peer.secrets()) {
-            self.require(
-                kv_core::backup::orders::is_name(name),
-                &format!("{path}.{field}.name"),
-                || format!("must be the name of a Secret, not {name:?}"),
-            );
+            self.require(kv_core::backup::orders::is_name(name), &format!("{path}.{field}.name"), || {
+                format!("must be the name of a Secret, not {name:?}")
+            });
         }
     }
 
@@ -217,7 +217,8 @@ mod tests {
         let config = testing::cluster(VALID).to_core().unwrap().config;
         assert_eq!(kv_core::sites::DIRECTIVES.map(|name| config[name].as_str()), ["eu", "us", "0"]);
         assert!(!config.contains_key("kv-site-mode"));
-        let three = VALID.replace("}}]", "}}, {name: ap, address: 'x:1', secretRef: {name: s}}], mode: ActiveActive");
+        let three =
+            VALID.replace("}}]", "}}, {name: ap, address: 'x:1', secretRef: {name: s}}], mode: ActiveActive");
         let config = testing::cluster(&three).to_core().unwrap().config;
         assert_eq!([&config["kv-site-mode"], &config["kv-site-peers"]], ["active-active", "us,ap"]);
     }

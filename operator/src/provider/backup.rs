@@ -156,7 +156,10 @@ impl BackupWork {
                 ca_file,
             }
         };
-        let sites = self.link.as_ref().map(|(mode, peers)| LinkSettings { mode: *mode, peers: peers.iter().map(peer).collect() });
+        let sites = self
+            .link
+            .as_ref()
+            .map(|(mode, peers)| LinkSettings { mode: *mode, peers: peers.iter().map(peer).collect() });
         let BackupPlace { uid, listen, nodes, password_file, tls_file, scratch, node_program, .. } = place;
         let cluster = self.cluster.clone();
         Settings {

@@ -16,27 +16,29 @@ use crate::resp::Reply;
 
 crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
         summary: "Appends a new message to a stream. Creates the key if it doesn't exist.",
         usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
         since: "5.0.0", complexity: "O(log N) for a stream of N entries, and the time to trim it.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
             "7.0.0" "An id can leave its sequence number to the server: ms-*."];
-    "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+    "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Deletes messages from the beginning of a stream.",
         usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
         complexity: "O(N) for N entries removed.", tips: "nondeterministic_output",
         history: ["6.2.0" "New options: MINID and LIMIT."];
-    "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+    "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Returns the number of messages after removing them from a stream.", usage: "key id...",
         since: "5.0.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
     "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
         summary: "Deletes entries of a stream, with regard to the groups that refer to them.",
         usage: "key [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
     "xackdel" -6 [WRITE FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
-        proxy: Forward,
+        proxy: Forward, merge: Primary,
         summary: "Acknowledges entries of a stream for a group, and deletes them.",
         usage: "key group [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
@@ -54,6 +56,7 @@ crate::commands! { DataHandler, Stream;
     "xlen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Stream::len), keys: FIRST [Value(RO)], acl: [STREAM], proxy: Forward,
         summary: "Returns the number of messages in a stream.", usage: "key", since: "5.0.0", complexity: "O(1)";
     "xsetid" -3 [WRITE DENYOOM FAST] => entries::xsetid, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
         summary: "An internal command for replicating stream values.",
         usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", since: "5.0.0",
         complexity: "O(log N) for N entries, groups or consumers.",
@@ -64,31 +67,33 @@ crate::commands! { DataHandler, Stream;
         usage: "[COUNT count] [BLOCK milliseconds] STREAMS key... id...", since: "5.0.0",
         complexity: "O(log N + M) for a stream of N entries, with M in the reply.";
     "xreadgroup" -7 [WRITE BLOCKING MOVABLE_KEYS LOOKUP] => read::xreadgroup, keys: Streams [ChangeByRead(RO ACCESS)],
-        acl: [STREAM], proxy: Forward,
+        acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Returns new or historical messages from a stream for a consumer in a group. Blocks until a message is available otherwise.",
         usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key... id...",
         since: "5.0.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
-    "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward,
+    "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward, merge: Primary,
         summary: "A container for consumer groups commands.", usage: "", since: "5.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
             "xgroup|create" -5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
+                merge: Primary,
                 summary: "Creates a consumer group.", usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
                 since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
             "xgroup|createconsumer" 5 [WRITE DENYOOM], keys: SECOND [Value(RW INSERT)], acl: [STREAM], proxy: Forward,
+                merge: Primary,
                 summary: "Creates a consumer in a group.", usage: "key group consumer", since: "6.2.0",
                 complexity: "O(log N) for N entries, groups or consumers.";
-            "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+            "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer of a group.", usage: "key group consumer", since: "5.0.0",
                 complexity: "O(N log N) for N pending entries.";
-            "xgroup|destroy" 4 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+            "xgroup|destroy" 4 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer group.", usage: "key group", since: "5.0.0",
                 complexity: "O(N log N) for N pending entries.";
             "xgroup|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
-            "xgroup|setid" -5 [WRITE], keys: SECOND [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+            "xgroup|setid" -5 [WRITE], keys: SECOND [Value(RW UPDATE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Sets up to where a group has read.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
                 since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
@@ -115,6 +120,7 @@ crate::commands! { DataHandler, Stream;
                     "7.2.0" "seen-time is the last attempt to read, and the new field active-time the last success."];
         };
     "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
         summary: "Returns the number of messages that were successfully acknowledged by the consumer group member of a stream.",
         usage: "key group id...", since: "5.0.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
@@ -125,13 +131,14 @@ crate::commands! { DataHandler, Stream;
         tips: "nondeterministic_output",
         history: ["6.2.0" "New option: IDLE.", "6.2.0" "The bounds can be left out of the range."];
     "xclaim" -6 [WRITE FAST LOOKUP] => claims::xclaim, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
         summary: "Changes, or acquires, ownership of a message in a consumer group, as if the message was delivered a consumer group member.",
         usage: "key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         since: "5.0.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.",
         tips: "nondeterministic_output";
     "xautoclaim" -6 [WRITE FAST LOOKUP] => claims::xautoclaim, keys: FIRST [Value(RW DELETE)], acl: [STREAM],
-        proxy: Forward,
+        proxy: Forward, merge: Primary,
         summary: "Changes, or acquires, ownership of messages in a consumer group, as if the messages were delivered to as consumer group member.",
         usage: "key group consumer min-idle-time start [COUNT count] [JUSTID]", since: "6.2.0",
         complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.",

@@ -1,6 +1,8 @@
 //! Changes of an entry where it is. If the entry becomes longer, the entries behind it move; if it becomes shorter, its end
 //! becomes garbage. Every entry keeps its index.
 
+use kv_crdt::Dot;
+
 use super::{Full, GROUP, LANES, NewValue, Page};
 use crate::keyspace::entry::{Head, Meta, STRING_MAX};
 
@@ -18,7 +20,7 @@ impl Page {
     ) -> Result<bool, Full> {
         let old = self.head(index).filter(|head| head.object_index().is_none());
         let (Some(old), NewValue::Inline { bytes, edited }) = (old, value) else { return Ok(false) };
-        let new = Head::string(key, bytes.len(), *edited, meta);
+        let new = Head::string(key, bytes.len(), *edited, meta).dotted(old.is_dotted());
         self.reshape(index, (&old, &new), |entry| {
             let (key_place, rest) = new.write(entry)?.split_at_mut_checked(key.len())?;
             if new.len() != old.len() {
@@ -38,6 +40,7 @@ impl Page {
             let offset = self.offset(index)?;
             let entry = self.bytes.get_mut(offset..)?;
             let (old, new) = (Head::read(entry)?, Head::string(key, bytes.len(), false, meta));
+            let new = if old.len() == new.len() { new } else { new.dotted(old.is_dotted()) };
             let is_same = old.is_string()
                 && (old.len(), old.entry_len()) == (new.len(), new.entry_len())
                 && old.meta.expire_at == meta.expire_at;
@@ -78,6 +81,16 @@ impl Page {
     /// Sets the record of use of an entry. Returns `None` if there is no room for a first record.
     pub(in crate::keyspace) fn set_access(&mut self, index: usize, access: u32) -> Option<()> {
         self.change_head(index, |head| head.accessed(access)).ok()
+    }
+
+    /// Gives an entry a dot, or takes it away. A string that is overwritten in its page keeps its dot; other new values have none.
+    /// Fails if the page would be too large.
+    pub(in crate::keyspace) fn set_dot(&mut self, index: usize, dot: Option<Dot>) -> Result<(), Full> {
+        self.change_head(index, |head| head.dotted(dot.is_some()))?;
+        if let Some((dot, offset)) = dot.zip(self.offset(index)) {
+            self.write_dot(offset, &dot.to_bytes());
+        }
+        Ok(())
     }
 
     /// Gives an entry another head for the same key and value.

@@ -85,6 +85,8 @@ pub struct Stats {
     pub stream_refused: u64,
     /// Slots that were given to other shards.
     pub moved_slots: u64,
+    /// Slots that were merged from a copy of another site.
+    pub(crate) merged_slots: u64,
     /// The size of the keys in these slots.
     pub moved_bytes: u64,
     /// Libraries of functions that could not be used here, and scripts in the parent's stream.

@@ -225,6 +225,9 @@ impl Server {
                 }
                 self.log.release_group();
                 match self.execution.handlers.get(place).copied() {
+                    Some(handler) if spec.flags.contains(Flags::WRITE) && self.keyspace.is_active() => {
+                        self.check_merge(spec, args).and_then(|()| handler(self, key, args))
+                    }
                     Some(handler) => handler(self, key, args),
                     None => Err(unknown_command(args)),
                 }

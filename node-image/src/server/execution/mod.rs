@@ -45,6 +45,11 @@ impl Execution {
         Self { handlers, ..Self::default() }
     }
 
+    /// What the present command has done.
+    pub(super) fn effects(&self) -> &Effects {
+        &self.effects
+    }
+
     /// The known scripts. `None` before the first script.
     pub(crate) fn scripts(&self) -> Option<&Scripts> {
         self.scripts.as_deref()

@@ -46,7 +46,10 @@ impl Server {
         for (db, key) in self.keyspace.take_expired() {
             self.stats.expired += 1;
             self.stats.dirty += 1;
-            self.replicate_removal(Cause::Expiry, db, &key, self.tunables.lazily.expire);
+            // An active-active master has written an update for it.
+            if !self.keyspace.is_active() {
+                self.replicate_removal(Cause::Expiry, db, &key, self.tunables.lazily.expire);
+            }
             if self.tells_events() {
                 self.tell_event(db, &key, (Events::EXPIRED, "expired"), by);
             }

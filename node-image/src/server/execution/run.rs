@@ -1,8 +1,8 @@
 //! Runs the handler of a command on data. Every such command passes here, whoever sent it.
 
-use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait};
+use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait, table};
 use crate::resp::{Protocol, Reply};
-use crate::server::{ClientKey, Server};
+use crate::server::{Cause, ClientKey, Server};
 
 /// Where a command comes from.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +34,7 @@ impl Server {
         }
         self.keyspace.note_touched(self.tells_events());
         let mut settings = self.settings_for(origin);
+        let is_merged = matches!(origin, Origin::Client(_)) && self.keyspace.is_active();
         let void = &mut self.execution.void;
         let (db, start, reply) = match origin {
             Origin::Client(key) => {
@@ -51,18 +52,20 @@ impl Server {
             }
             Origin::Stream { db } => (db, 0, unheard(void, Protocol::Resp2)),
         };
-        let mut result = handler(
-            &mut Ctx {
-                keyspace: &mut self.keyspace,
-                db,
-                now: self.clock.unix_ms,
-                reply,
-                effects: &mut self.execution.effects,
-                random: &mut self.random,
-                settings: &settings,
-            },
-            args,
-        );
+        let ctx = &mut Ctx {
+            keyspace: &mut self.keyspace,
+            db,
+            now: self.clock.unix_ms,
+            reply,
+            effects: &mut self.execution.effects,
+            random: &mut self.random,
+            settings: &settings,
+        };
+        let mut result = if is_merged && spec.flags.contains(Flags::WRITE) {
+            self.replication.sites.writer.write(ctx, (spec.keys, table::details(spec)), handler, args)
+        } else {
+            handler(ctx, args)
+        };
         if is_tiered {
             let client = if let Origin::Client(key) = origin { Some(key) } else { None };
             let rest = self.execution.effects.take_rest().zip(client);
@@ -87,7 +90,9 @@ impl Server {
         self.keyspace.settle_touched(dirty > 0);
         self.stats.dirty += dirty;
         if let Origin::Client(key) = origin {
-            if dirty > 0 {
+            if is_merged {
+                self.replicate_written(Cause::Client);
+            } else if dirty > 0 {
                 self.replicate_effects(db, args.all());
             }
             self.note_written(key, before);

@@ -195,7 +195,12 @@ struct Incoming {
 
 impl Server {
     /// Checks a command against the client's session. The other checks have allowed it.
-    pub(in crate::server) fn check_session(&self, client: &Client, spec: &CommandSpec) -> Verdict {
+    pub(in crate::server) fn check_session(
+        &self,
+        client: &Client,
+        spec: &CommandSpec,
+        args: Args<'_>,
+    ) -> Verdict {
         let Some(session) = &client.session else { return Verdict::Run };
         let Some(open) = &session.transaction else {
             let listens = client.protocol == Protocol::Resp2 && !session.subscriptions.is_empty();
@@ -218,6 +223,9 @@ impl Server {
             "discard" | "quit" | "reset" => Verdict::Run,
             // Only a master checks the memory. A command that makes the node a replica must not be refused.
             _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(out_of_memory()),
+            _ if self.keyspace.is_active() => {
+                self.check_merge(spec, args).map_or_else(Verdict::Refuse, |()| Verdict::Queue)
+            }
             _ => Verdict::Queue,
         }
     }

@@ -61,7 +61,7 @@ impl Server {
         }
         let flags = if self.gate.client_pause.is_some() { self.flags_of(spec, args) } else { spec.flags };
         match self.check_node(client, (flags, flags), std::iter::once((spec, args))) {
-            Verdict::Run if client.session.is_some() => self.check_session(client, spec),
+            Verdict::Run if client.session.is_some() => self.check_session(client, spec, args),
             other => other,
         }
     }
@@ -344,10 +344,11 @@ impl Server {
         self.gate.marking_until.is_none() && self.may_signal()
     }
 
-    /// Whether this node may remove keys apart from an admitted write: by expiry, eviction, or at the end of `MIGRATE`.
+    /// Whether this node may remove keys apart from an admitted write: by expiry, eviction, or at the end of `MIGRATE`. At an
+    /// active-active site each removal must be an update.
     #[inline]
     pub(crate) fn may_remove_keys(&self) -> bool {
-        self.may_originate() && !self.is_standby()
+        self.may_originate() && !self.is_standby() && !self.keyspace.is_active()
     }
 
     /// Whether this node may add what changes no data, such as a request for acknowledgements. A mark does not hold that.

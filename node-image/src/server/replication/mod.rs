@@ -1,12 +1,14 @@
 //! The data thread's part of replication: following a parent or a source, and feeding replicas. `shard/` decides whom
 //! to follow. The parts that need no server, such as backlog and handshake, are in [`crate::replication`].
 
+mod active;
 mod adoption;
 mod crowding;
 pub mod failover;
 mod feeding;
 mod following;
 mod heartbeat;
+mod peers;
 mod reader;
 mod reader_snapshot;
 mod requests;
@@ -50,6 +52,7 @@ pub(crate) struct Replication {
     reader_snapshot: Option<Box<reader_snapshot::ReaderSnapshot>>,
     /// The shard's role among the sites.
     site: sites::Site,
+    pub(super) sites: active::Sites,
 }
 
 impl Replication {
@@ -70,6 +73,7 @@ impl Replication {
             reader: reader::Reader::default(),
             reader_snapshot: None,
             site: sites::Site::default(),
+            sites: active::Sites::default(),
         }
     }
 

@@ -53,9 +53,9 @@ pub(super) struct Reader {
 
 /// The last request for the stream.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+pub(super) struct Wanted {
     /// From here on the reader would ask again after a restart.
-    kept: u64,
+    pub(super) kept: u64,
     offset: u64,
     at: Instant,
 }
@@ -142,6 +142,27 @@ impl Server {
         bytes
     }
 
+    /// Like [`Server::read_confirmed`], for one of several active-active sites. The stream is kept for the slowest that is within the limits.
+    pub(super) fn read_for_peer(&mut self, peer: &str, head: &Head, from: (&str, u64), kept: u64) -> Vec<u8> {
+        let bytes = self.read_confirmed(Purpose::Site, head, from, kept);
+        let (now, first) = (self.clock.instant, head.end.saturating_sub(self.most_kept()).max(head.start));
+        let (readers, all) = (&mut self.replication.sites.readers, &mut self.replication.reader.for_site);
+        readers.retain(|_, one| {
+            one.offset >= first && now.saturating_duration_since(one.at) <= Purpose::Site.patience()
+        });
+        readers.extend(all.map(|wanted| (peer.to_owned(), wanted)));
+        if let Some(all) = all {
+            for one in readers.values() {
+                (all.kept, all.offset) = (all.kept.min(one.kept), all.offset.min(one.offset));
+            }
+        }
+        bytes
+    }
+
+    fn most_kept(&self) -> u64 {
+        MOST_KEPT.max(self.keyspace.used_memory() as u64 / PART_KEPT)
+    }
+
     /// Keeps the stream from `offset` on, and what the reader has asked for before while that is within the limit.
     pub(super) fn keep_stream_for(&mut self, purpose: Purpose, offset: u64) {
         let (at, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
@@ -187,6 +208,7 @@ impl Server {
         let needed = self.needed_for(Purpose::Backup).min(self.needed_for(Purpose::Site));
         if self.replication.link.is_some() || !self.replication.reader.is_known() {
             self.replication.reader = Reader::default();
+            self.replication.sites.readers.clear();
             return u64::MAX;
         }
         needed
@@ -196,7 +218,7 @@ impl Server {
         let (now, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
         wanted.take_if(|wanted| now.saturating_duration_since(wanted.at) > purpose.patience());
         let Some(Wanted { kept, offset, .. }) = *wanted else { return u64::MAX };
-        let (end, most) = (self.log.offset(), MOST_KEPT.max(self.keyspace.used_memory() as u64 / PART_KEPT));
+        let (end, most) = (self.log.offset(), self.most_kept());
         let needed = [kept, offset].into_iter().find(|from| end.saturating_sub(*from) <= most);
         let is_extra = |from: &u64| end.saturating_sub(*from) > self.tunables.backlog as u64;
         let is_extra = needed.as_ref().is_some_and(is_extra);

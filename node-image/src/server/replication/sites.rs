@@ -30,7 +30,9 @@ const OTHERS: usize = 16;
 pub(super) struct Site {
     wish: Option<Wish>,
     record: Option<Record>,
-    /// Follows from these two. Each write asks for it.
+    /// All sites take writes.
+    is_active: bool,
+    /// Follows from these three. Each write asks for it.
     refuses_writes: bool,
     /// The operator has said that there are no sites any more, and the record is yet to be removed.
     is_detached: bool,
@@ -42,7 +44,7 @@ pub(super) struct Site {
 impl Site {
     fn set(&mut self, record: Option<Record>) {
         self.is_detached &= record.is_some();
-        self.refuses_writes = !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
+        self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
         self.record = record;
     }
 }
@@ -95,12 +97,14 @@ impl Server {
 
     /// Takes in the operator's directives. Only a word that is newer than the record ends it.
     pub(crate) fn take_site_wish(&mut self) {
+        self.take_active_wish();
         let (settings, [site, primary, force]) = (&self.config.settings, DIRECTIVES);
         let (site, primary) = (settings.text(site).to_owned(), settings.text(primary).to_owned());
         let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });
         let site = &mut self.replication.site;
         site.wish = wish.filter(|wish| !wish.site.is_empty());
         site.is_detached = site.wish.is_none();
+        site.is_active = self.replication.sites.is_wished;
         let record = site.record.take();
         site.set(record);
     }
@@ -171,6 +175,7 @@ impl Server {
     /// Called when this node leads under a new config. A slot that has left loses its position: should it come back, its keys would be
     /// newer than that.
     pub(in crate::server) fn lead_site(&mut self) {
+        self.lead_active_site();
         let slots = self.routing.config().map(|config| config.slots.clone()).unwrap_or_default();
         if let Some(record) = self.site_record().filter(|record| !slots.is_superset(&record.places.slots())) {
             self.write_site_record(Some(Record { places: record.places.of(&slots), ..record.clone() }));
@@ -398,10 +403,15 @@ impl Server {
         })
     }
 
-    fn check_batch_room(&mut self, commands: &[Command<'_>]) -> CommandResult {
+    /// Whether there is no room for the writes of another site.
+    pub(super) fn is_full_for_sites(&mut self) -> bool {
         self.make_room();
         let most = self.memory_limit().map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
-        let is_full = self.out_of_memory() && (self.counted_memory() > most || self.is_memory_exhausted());
+        self.out_of_memory() && (self.counted_memory() > most || self.is_memory_exhausted())
+    }
+
+    fn check_batch_room(&mut self, commands: &[Command<'_>]) -> CommandResult {
+        let is_full = self.is_full_for_sites();
         let grows = |(words, _): &Command<'_>| {
             words
                 .first()

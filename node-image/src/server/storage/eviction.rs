@@ -94,6 +94,7 @@ impl Server {
         let some_expire = || (0..keyspace.databases()).any(|db| keyspace.expiring_len(db) > 0);
         self.tunables
             .eviction_policy
+            .filter(|_| !keyspace.is_active())
             .is_some_and(|policy| keyspace.total() > 0 && (!policy.volatile || some_expire()))
     }
 

@@ -79,7 +79,8 @@ impl Server {
 
     /// Whether the search should continue in this period.
     pub(in crate::server) fn is_expiring(&self) -> bool {
-        self.storage.expiry.is_due() && self.may_remove_keys() && !self.keyspace.tuning().imports
+        let may_remove = || self.may_remove_keys() || (self.keyspace.is_active() && self.may_originate());
+        self.storage.expiry.is_due() && may_remove() && !self.keyspace.tuning().imports
     }
 
     /// Searches for expired keys for a short time, and removes them.
@@ -92,6 +93,9 @@ impl Server {
         let mut pace = std::mem::take(&mut self.storage.expiry);
         let (before, began) = (pace.left, Instant::now());
         let found = pace.slice(stale, Instant::now, || {
+            if self.keyspace.is_active() {
+                return self.expire_with_sites(STEP);
+            }
             let mut found = self.keyspace.expire_cycle(self.clock.unix_ms, STEP);
             let fields = self.keyspace.expire_fields(self.clock.unix_ms, STEP);
             self.replicate_expired(None);

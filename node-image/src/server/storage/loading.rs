@@ -114,7 +114,7 @@ impl Server {
     fn remove_expired(&mut self) -> u64 {
         /// How many keys are checked between two turns for the clients.
         const STEP: usize = 10_000;
-        if self.tunables.data.imports {
+        if self.tunables.data.imports || self.keyspace.is_active() {
             return 0;
         }
         let (now, keys) = (Clock::now().unix_ms, self.keyspace.total());
@@ -264,6 +264,9 @@ impl Server {
     /// The data is then unchanged.
     pub(crate) fn add_snapshot(&mut self, replaces: bool) -> Result<(), LoadError> {
         let (loaded, mut libraries) = self.read_snapshot()?;
+        if self.keyspace.is_active() {
+            return Err(LoadError::Conflict("no other site would get these keys".to_owned()));
+        }
         libraries.retain(|text| !text.starts_with(rdb::SITE_RECORD));
         let now = self.clock.unix_ms;
         let databases = (0..loaded.databases()).map(|db| At { db, now });

@@ -1,6 +1,8 @@
 //! The condition SitesInSync, and the events about the sites. Pure.
 
-use kv_core::sites::{Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage};
+use kv_core::sites::{
+    Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage,
+};
 
 use super::attendant::Heard;
 use super::{Verdict, moment};
@@ -202,9 +204,11 @@ fn judge(report: &SiteReport, sites: &Sites) -> Verdict {
 /// The condition of an active-active site. It tells of the writes that come here; the other sites tell of the other direction.
 fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
     let unknown = PeerReport::default();
-    let peers = || sites.peers.iter().map(|peer| (&peer.name, report.peers.get(&peer.name).unwrap_or(&unknown)));
+    let peers =
+        || sites.peers.iter().map(|peer| (&peer.name, report.peers.get(&peer.name).unwrap_or(&unknown)));
     let problems: Vec<_> = report.problem.iter().chain(peers().flat_map(|(_, peer)| &peer.problem)).collect();
-    let far = peers().map(|(_, peer)| peer).find(|peer| peer.lag_ms.is_none_or(|lag_ms| lag_ms >= MOST_LAG_MS));
+    let far =
+        peers().map(|(_, peer)| peer).find(|peer| peer.lag_ms.is_none_or(|lag_ms| lag_ms >= MOST_LAG_MS));
     let reason = match (problems.first(), far) {
         (Some(problem), _) => problem.reason.as_str(),
         (None, Some(peer)) if peer.slots_to_copy > 0 => COPYING,
@@ -218,8 +222,12 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Verdict {
     parts.extend(peers().map(|(name, peer)| match (peer.lag_ms, peer.slots_to_copy) {
         (None, 0) => format!("it waits for {name}"),
         (None, slots) => format!("it has up to {slots} slots of {name} left to merge"),
-        (Some(lag_ms), slots) if slots == 0 || lag_ms < MOST_LAG_MS => format!("it lags behind {name} {}", lag(lag_ms)),
-        (Some(lag_ms), slots) => format!("it lags behind {name} {}, with up to {slots} slots left to merge", lag(lag_ms)),
+        (Some(lag_ms), slots) if slots == 0 || lag_ms < MOST_LAG_MS => {
+            format!("it lags behind {name} {}", lag(lag_ms))
+        }
+        (Some(lag_ms), slots) => {
+            format!("it lags behind {name} {}, with up to {slots} slots left to merge", lag(lag_ms))
+        }
     }));
     parts.extend(sites.peers.is_empty().then(|| "it has no peers".to_owned()));
     Verdict::new(problems.is_empty() && far.is_none(), reason, parts.join("; "))

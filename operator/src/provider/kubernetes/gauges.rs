@@ -43,9 +43,14 @@ const NEXT_DRILL: Gauge = ("kv_backup_drill_due_timestamp_seconds", "When the ne
 const LINK_UP: Gauge = ("kv_site_link_up", "Whether the link to the other site answers the operator");
 const PRIMARY: Gauge = ("kv_site_primary", "Whether this site takes writes");
 const SITE_EPOCH: Gauge = ("kv_site_epoch", "The site epoch, which each promotion raises");
-const SITE_LAG: Gauge = ("kv_site_lag_seconds", "Seconds of writes that the standby may lack, or an active-active site of its peer");
-const SLOTS_TO_COPY: Gauge = ("kv_site_slots_to_copy", "Slots that the standby has yet to copy, or an active-active site to merge");
-const CONFLICTS: Gauge = ("kv_site_conflicts", "Conflicts that the masters of an active-active site have met since their start");
+const SITE_LAG: Gauge = (
+    "kv_site_lag_seconds",
+    "Seconds of writes that the standby may lack, or an active-active site of its peer",
+);
+const SLOTS_TO_COPY: Gauge =
+    ("kv_site_slots_to_copy", "Slots that the standby has yet to copy, or an active-active site to merge");
+const CONFLICTS: Gauge =
+    ("kv_site_conflicts", "Conflicts that the masters of an active-active site have met since their start");
 
 /// Adds the gauges of these clusters, their backups and their sites to a page of metrics.
 pub(super) fn register<'a>(
@@ -189,7 +194,8 @@ mod tests {
 
     #[test]
     fn an_active_active_site_has_a_lag_for_each_peer() {
-        let report = json!({ "conflicts": 7, "peers": { "ap": { "slotsToCopy": 9 }, "us": { "lagMs": 2500 } } });
+        let report =
+            json!({ "conflicts": 7, "peers": { "ap": { "slotsToCopy": 9 }, "us": { "lagMs": 2500 } } });
         let report = Some((serde_json::from_value(report).unwrap(), Instant::now()));
         let (mut registry, mut page) = (Registry::default(), String::new());
         register(&mut registry, [], &[], &[(("n".into(), "c".into()), SiteState { report, answers: true })]);

@@ -1,6 +1,8 @@
 //! Turns keys into the commands that create them.
 
 use kv_core::slot::Slot;
+use kv_crdt::protocol::COMMAND;
+use kv_data::active::Updates;
 
 use super::databases::in_database;
 use super::streams::StreamCursor;
@@ -167,6 +169,14 @@ pub(super) fn push_demand(out: &mut Vec<u8>, slots: impl Iterator<Item = (Slot, 
             .add(&[itoa::Buffer::new().format(slot).as_bytes(), itoa::Buffer::new().format(rate).as_bytes()]);
     }
     words.end(out, &[b"KV", b"DEMAND"]);
+}
+
+/// Appends the commands for the updates of an active-active site that `make` adds.
+pub(super) fn push_updates<R>(out: &mut Vec<u8>, make: impl FnOnce(&mut Updates) -> R) -> R {
+    let mut updates = Updates::default();
+    let result = make(&mut updates);
+    updates.iter().for_each(|(key, update)| encode(out, &[COMMAND.as_bytes(), key, update]));
+    result
 }
 
 /// Appends the command that removes a key. The target frees a large value on another thread, whatever its directives say.

@@ -7,9 +7,12 @@ use kv_core::directive::Value;
 use kv_core::progress::{Moved, Progress};
 use kv_core::shard::Transfer;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_crdt::Update;
+use kv_crdt::protocol::COMMAND;
+use kv_data::active::{self, Walk};
 
 use super::databases::{hold_id, push_change, push_mark};
-use super::entries::{Batch, push_demand};
+use super::entries::{Batch, push_demand, push_updates};
 use super::large::Large;
 use super::pace::Pace;
 use super::slot::SlotCopy;
@@ -58,6 +61,8 @@ pub(crate) struct Export {
     /// The next slot to send, and its state if it was begun.
     next: Slot,
     begun: Option<SlotCopy>,
+    /// Instead of that at an active-active site.
+    walk: Option<Walk>,
     copied: bool,
     /// Set while a hold that was asked for has not begun.
     pub(super) watchers: Option<Watchers>,
@@ -153,15 +158,19 @@ impl Export {
     /// Sends the next keys. `batch` may contain keys that must be sent before anything other than more keys of the same
     /// slot.
     fn step(&mut self, keyspace: &mut Keyspace, batch: &mut Batch, out: &mut Vec<u8>) {
-        let Some(begun) = &mut self.begun else { return self.begin_slot(keyspace, out) };
         let (before, bytes) = (out.len(), self.of_begun.0);
-        if let Some(keys) = begun.step(keyspace, self.next, batch, out) {
+        let found = match (&mut self.begun, &mut self.walk) {
+            (Some(begun), _) => begun.step(keyspace, self.next, batch, out),
+            (_, Some(walk)) => push_updates(out, |updates| walk.send(keyspace, self.next, updates)),
+            (None, None) => return self.begin_slot(keyspace, out),
+        };
+        if let Some(keys) = found {
             self.keys += keys;
             self.of_begun.1 = bytes.min(self.of_begun.1 + out.len() - before);
         } else {
             (self.bytes.1, self.of_begun) = (self.bytes.1 + bytes, (0, 0));
             self.done.insert(self.next);
-            self.begun = None;
+            (self.begun, self.walk) = (None, None);
             self.next += 1;
         }
     }
@@ -180,6 +189,14 @@ impl Export {
         let sizes = keyspace.slot_sizes();
         while self.next < SLOT_COUNT {
             if self.slots.contains(self.next) {
+                if keyspace.is_active() {
+                    // Also an empty slot has a context, which says what was removed.
+                    push_updates(out, |updates| {
+                        updates.push_context(self.next, active::context(keyspace, self.next))
+                    });
+                    (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Walk::default()));
+                    return;
+                }
                 if sizes.keys(self.next) > 0 {
                     self.of_begun = (sizes.memory(self.next), 0);
                     self.begun = Some(SlotCopy::default());
@@ -213,7 +230,7 @@ impl Export {
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) {
-        if self.done.contains(slot) {
+        if self.done.contains(slot) || (self.walk.is_some() && self.next == slot) {
             push_change(out, db, args);
         } else if let Some(begun) = self.begun.as_mut().filter(|_| self.next == slot) {
             begun.pass(keyspace, db, keys, args, out);
@@ -287,6 +304,7 @@ impl Server {
             done: SlotSet::default(),
             next: 0,
             begun: None,
+            walk: None,
             copied: false,
             watchers: None,
             hold: None,
@@ -453,7 +471,10 @@ impl Server {
             return;
         }
         // All keys of a command are in the same slot.
-        let Some(slot) = keys.first().map(|key| self.keyspace.groups().slot(key)) else { return };
+        let of_update = if args.is(0, COMMAND) { Update::slot(args.at(2)) } else { None };
+        let Some(slot) = of_update.or_else(|| Some(self.keyspace.groups().slot(keys.first()?))) else {
+            return;
+        };
         let concerned = exports.iter_mut().rev().find(|export| export.slots.contains(slot));
         let Some(export) = concerned.filter(|export| export.given.is_none()) else { return };
         let Some(client) = self.clients.get_mut(export.client) else { return };

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use kv_core::owners;
 use kv_core::slot::{Slot, SlotSet};
+use kv_data::active;
 
 use super::SLICE;
 use super::import::Import;
@@ -42,7 +43,8 @@ impl Server {
     fn slots_to_purge(&self) -> Option<SlotSet> {
         let (left, sizes) = (self.left_slots()?, self.keyspace.slot_sizes());
         let may_go = |slot: Slot| !self.routing.is_managed() || self.is_of_another_shard(slot);
-        Some(left.iter().filter(|slot| sizes.keys(*slot) > 0 && may_go(*slot)).collect())
+        let has_data = |slot: Slot| sizes.keys(slot) > 0 || active::has_hidden(&self.keyspace, slot);
+        Some(left.iter().filter(|slot| has_data(*slot) && may_go(*slot)).collect())
     }
 
     /// Whether keys of a slot are on this node only because the slot moves.
@@ -83,7 +85,8 @@ impl Server {
     /// if any keys are left.
     pub(crate) fn delete_keys_of(&mut self, slots: &SlotSet, mut from: Slot) -> Option<Slot> {
         let began = Instant::now();
-        let used: Vec<usize> = self.keyspace.used_databases().collect();
+        let used: Vec<usize> =
+            (0..self.keyspace.stored_databases()).filter(|db| self.keyspace.len(*db) > 0).collect();
         let next = |keyspace: &Keyspace, from: Slot| {
             used.iter().filter_map(|db| keyspace.next_occupied_slot(*db, from)).min()
         };
@@ -93,6 +96,13 @@ impl Server {
                 from = slot + 1;
                 continue;
             };
+            if active::has_hidden(&self.keyspace, slot) {
+                self.take_updates(Cause::SlotsLeaving, &active::purge(&self.keyspace, slot));
+                if began.elapsed() >= SLICE {
+                    return Some(slot);
+                }
+                continue;
+            }
             let at = At { db, now: self.clock.unix_ms };
             let name: &[u8] = if self.keyspace.slot_memory(db, slot) > LARGE { b"UNLINK" } else { b"DEL" };
             let entries = self.keyspace.slot_entries(db, slot).take(BATCH);

@@ -1,0 +1,135 @@
+//! Takes in updates.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use kv_crdt::{Admission, Context, Delta, Edit, Kind, Malformed, Update, Wire};
+
+use super::key::Key;
+use super::stored::{Name, is_dump, shared};
+use crate::command::row::{Merge, Row};
+use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, ROWS};
+use crate::keyspace::{Keyspace, Layer};
+
+impl From<Malformed> for CommandError {
+    fn from(error: Malformed) -> Self {
+        Self::text(format!("ERR {error}"))
+    }
+}
+
+/// The row of a command on data.
+pub(super) fn row(name: &[u8]) -> Option<&'static Row<DataHandler>> {
+    type ByName = HashMap<&'static [u8], &'static Row<DataHandler>, foldhash::fast::RandomState>;
+    static BY_NAME: LazyLock<ByName> =
+        LazyLock::new(|| ROWS.iter().copied().flatten().map(|row| (row.spec.name.as_bytes(), row)).collect());
+    BY_NAME.get(name.to_ascii_lowercase().as_slice()).copied()
+}
+
+fn check(keyspace: &Keyspace, delta: &Delta<'_>) -> Result<(), Malformed> {
+    (delta.db < keyspace.databases()).then_some(()).ok_or(Malformed)
+}
+
+/// What to do with an update of another site. A context is never applied: it is known, or shows that the slot is behind.
+///
+/// # Errors
+/// If it is no update, or one of a site with other key groups or more databases.
+pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission, Malformed> {
+    let none = Context::default();
+    let own = |slot| keyspace.active().and_then(|active| active.context(slot)).unwrap_or(&none);
+    let delta = match Update::decode(update)? {
+        Update::Context(slot, context) if own(slot).covers_all(&context) => return Ok(Admission::Known),
+        Update::Context(..) => return Ok(Admission::Behind),
+        Update::Delta(delta) => delta,
+    };
+    check(keyspace, &delta)?;
+    if keyspace.groups().slot(key) != delta.slot {
+        return Err(Malformed);
+    }
+    let lacks_base =
+        |edit: &Edit<'_>| shared(&Name { db: delta.db, key }.header(keyspace).0.whole) != Some(edit.base);
+    Ok(match delta.admit(own(delta.slot)) {
+        Admission::Apply if delta.edit.as_ref().is_some_and(lacks_base) => Admission::Behind,
+        admission => admission,
+    })
+}
+
+/// Applies an update of this site's stream, or one that was [admitted](admit).
+///
+/// # Errors
+/// If it is no update, or if a command in it fails.
+pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
+    let mut delta = match Update::decode(update)? {
+        Update::Delta(delta) => delta,
+        Update::Context(slot, context) => {
+            ctx.keyspace.active_mut().set_context(slot, context);
+            ctx.effects.changed(1);
+            return Ok(());
+        }
+    };
+    check(ctx.keyspace, &delta)?;
+    ctx.keyspace.active_mut();
+    let name = Name { db: delta.db, key };
+    let mut open = Key::open(ctx.keyspace, name, delta.slot, ctx.now);
+    match &delta.edit {
+        Some(edit) if open.shared == Some(edit.base) => {
+            run(ctx, name, edit)?;
+            open.is_done = true;
+        }
+        // The target of a move gets the result later.
+        Some(_) => {
+            delta.changes.iter_mut().for_each(|change| change.adds.retain(|atom| atom.reset().is_some()))
+        }
+        None => {}
+    }
+    let before = open.kind;
+    open.apply(ctx.keyspace, delta);
+    open.is_done = false;
+    open.close(ctx.keyspace);
+    ctx.effects.changed(1);
+    if ctx.keyspace.notes_touched() {
+        notify(ctx, &open, before);
+    }
+    Ok(())
+}
+
+/// Runs the commands of an edit, which may use no other key.
+fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
+    let db = std::mem::replace(&mut ctx.db, name.db);
+    let outcome = edit.commands.iter().try_for_each(|words| {
+        let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
+        let args = Args::new(&words);
+        let row =
+            row(args.at(0)).filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)));
+        let row = row.filter(|row| row.spec.keys.indices(args).all(|index| args.at(index) == name.key));
+        let spec = &row.ok_or(Malformed)?.spec;
+        spec.check(args)?;
+        (spec.handler)(ctx, args)
+    });
+    ctx.db = db;
+    outcome
+}
+
+/// Records the events of the commands that would have had this effect.
+#[cold]
+fn notify(ctx: &mut Ctx<'_>, key: &Key<'_>, before: Option<Kind>) {
+    let entry = key.name.entry(ctx.keyspace, Layer::Keys);
+    let expiry = entry.filter(|_| key.has_new_expiry).map(|entry| entry.expire_at);
+    let gained = match key.kind.filter(|_| key.has_gained) {
+        Some(Kind::Hash) => Some(Event::Hash("hset")),
+        Some(Kind::Set) => Some(Event::Set("sadd")),
+        Some(Kind::SortedSet) => Some(Event::SortedSet("zadd")),
+        Some(_) if entry.is_some_and(|entry| is_dump(entry.value)) => Some(Event::Generic("restore")),
+        kind => kind.map(|_| Event::String("set")),
+    };
+    let lost = match key.kind.filter(|kind| before == Some(*kind)) {
+        _ if !key.has_lost => None,
+        Some(Kind::Hash) => Some(Event::Hash("hdel")),
+        Some(Kind::Set) => Some(Event::Set("srem")),
+        Some(Kind::SortedSet) => Some(Event::SortedSet("zrem")),
+        _ => Some(Event::DEL),
+    };
+    let expiry = expiry.map(|time| Event::Generic(if time == 0 { "persist" } else { "expire" }));
+    for event in [lost, gained, expiry].into_iter().flatten() {
+        ctx.effects.note(key.name.db, key.name.key, event);
+    }
+}

@@ -1,0 +1,124 @@
+//! The data of an active-active site: [`kv_crdt`]'s atoms beside the values that clients see.
+//!
+//! A client's command runs as on any node. Its row then says which atoms change ([`Site::write`]). All changes of data are [`Update`]s,
+//! and [`apply`] is the one way in which replicas, files, the targets of moves and other sites take them in.
+
+mod apply;
+mod copy;
+mod key;
+mod stored;
+mod upkeep;
+mod write;
+
+use std::ops::Range;
+
+pub use apply::{admit, apply};
+pub use copy::{Walk, copy, merge, purge};
+use kv_core::slot::Slot;
+use kv_crdt::protocol::Conflict;
+use kv_crdt::{Context, Origin, Update, Wire};
+
+use crate::keyspace::{Keyspace, Layer};
+
+/// How many conflicts a node remembers, and for how many milliseconds.
+const MOST_CONFLICTS: usize = 1000;
+const CONFLICTS_MS: u64 = 24 * 3600 * 1000;
+
+/// What a master needs to write.
+#[derive(Debug, Default)]
+pub struct Site {
+    /// The site that writes what does not merge, unless that is this one.
+    pub primary: Option<String>,
+    /// What was written. It is applied already; the caller adds it to the stream, and clears it.
+    pub written: Updates,
+    resets: upkeep::Cursor,
+    expiries: upkeep::Cursor,
+}
+
+/// Encoded updates, each with its key.
+#[derive(Debug, Default)]
+pub struct Updates {
+    bytes: Vec<u8>,
+    ranges: Vec<(Range<usize>, Range<usize>)>,
+}
+
+impl Updates {
+    /// Adds an update, and returns its bytes.
+    #[inline]
+    fn push(&mut self, key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        write(&mut self.bytes);
+        self.ranges.push((start..start + key.len(), start + key.len()..self.bytes.len()));
+        self.bytes.get(start + key.len()..).unwrap_or_default()
+    }
+
+    /// Adds the update that sets the context of a slot.
+    pub fn push_context(&mut self, slot: Slot, context: Context) {
+        self.push(b"", |out| Update::Context(slot, context).write(out));
+    }
+
+    /// The key and the bytes of each.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let part = |range: &Range<usize>| self.bytes.get(range.clone()).unwrap_or_default();
+        self.ranges.iter().map(move |(key, update)| (part(key), part(update)))
+    }
+
+    /// How many there are.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Whether there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Removes all. The memory is kept unless it is much.
+    pub fn clear(&mut self) {
+        const KEPT: usize = 64 * 1024;
+        if self.bytes.capacity() > KEPT {
+            *self = Self::default();
+        }
+        self.bytes.clear();
+        self.ranges.clear();
+    }
+}
+
+/// The context of a slot.
+#[must_use]
+pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
+    keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
+}
+
+/// The origin of this node's writes; `None` until it writes.
+#[must_use]
+pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
+    keyspace.active()?.origin
+}
+
+/// The recent conflicts, the latest first.
+pub fn conflicts(keyspace: &Keyspace, now: u64) -> impl Iterator<Item = &Conflict> {
+    let all = keyspace.active().into_iter().flat_map(|active| active.conflicts.iter().rev());
+    all.filter(move |conflict| now.saturating_sub(conflict.time_ms) < CONFLICTS_MS)
+}
+
+/// How many conflicts there were since the data was loaded.
+#[must_use]
+pub fn conflicts_total(keyspace: &Keyspace) -> u64 {
+    keyspace.active().map_or(0, |active| active.conflicts_total)
+}
+
+/// The bytes that the records of removed increments take.
+#[must_use]
+pub fn resets_memory(keyspace: &Keyspace) -> usize {
+    keyspace.layer_memory(Layer::Resets)
+}
+
+/// Whether a slot has atoms that are not in the entry of a key.
+#[must_use]
+pub fn has_hidden(keyspace: &Keyspace, slot: Slot) -> bool {
+    (keyspace.databases()..keyspace.stored_databases()).any(|db| keyspace.slot_len(db, slot) > 0)
+}

@@ -1,0 +1,177 @@
+//! A master of an active-active site: its clients' writes, and its upkeep. [`super::peers`] serves the links.
+
+use std::collections::BTreeMap;
+
+use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
+use kv_core::slot::SlotSet;
+use kv_crdt::protocol::{COMMAND, Heard};
+use kv_data::active::{self, Site, Updates};
+
+use super::reader::{Purpose, Wanted};
+use crate::command::{Args, CommandResult, CommandSpec, Ctx, table};
+use crate::keyspace::ExpirySearch;
+use crate::notice;
+use crate::resp::{Protocol, Reply};
+use crate::server::{Cause, Server};
+
+/// For how many milliseconds expired keys and records of removals wait for a site that is away.
+const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
+
+/// Records of removals stay for this long after all sites have them, in case a failover there takes something back.
+const SETTLING_MS: u64 = 60_000;
+
+/// Records of removals take this fraction of `maxmemory` at most, or without it so many bytes.
+const PART_FOR_RESETS: u64 = 16;
+const MOST_RESETS: u64 = 64 * 1024 * 1024;
+
+/// How many keys one step of a sweep visits, and how many steps follow in a period while they find something.
+const SWEEP: usize = 100;
+const MOST_SWEEPS: usize = 20;
+
+/// What a node knows of the active-active sites.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Sites {
+    pub(in crate::server) writer: Site,
+    /// The operator has said that this is such a site.
+    pub(super) is_wished: bool,
+    pub(super) peers: Vec<String>,
+    pub(super) heard: Heard,
+    /// The last request of each peer for the stream.
+    pub(super) readers: BTreeMap<String, Wanted>,
+}
+
+impl Sites {
+    /// Up to when this site has the writes of all others; 0 if that is not known.
+    pub(super) fn heard_ms(&self, now: u64) -> u64 {
+        let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
+        times.min().unwrap_or(if self.is_wished { now } else { 0 })
+    }
+}
+
+impl Server {
+    /// Whether the operator has made this a node of an active-active site.
+    pub(crate) fn is_active_site(&self) -> bool {
+        self.replication.sites.is_wished
+    }
+
+    /// Takes in the operator's directives.
+    pub(super) fn take_active_wish(&mut self) {
+        let (settings, [site, primary, _]) = (&self.config.settings, DIRECTIVES);
+        let sites = &mut self.replication.sites;
+        sites.is_wished = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
+        let peers = settings.text(PEERS_DIRECTIVE).split(',').filter(|peer| !peer.is_empty());
+        sites.peers = peers.map(str::to_owned).collect();
+        sites.readers.retain(|peer, _| sites.peers.contains(peer));
+        let is_primary = settings.text(primary) == settings.text(site);
+        sites.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
+        self.activate();
+    }
+
+    /// Makes the data active-active, if it is to be and is empty. Replicas follow their stream.
+    fn activate(&mut self) {
+        let leads = self.replication.link.is_none() && self.storage.loading().is_none();
+        if self.is_active_site() && leads && !self.keyspace.is_active() && self.keyspace.is_empty() {
+            notice!("This node belongs to an active-active site");
+            self.keyspace.activate();
+        }
+    }
+
+    /// Called when this node leads under a new config.
+    pub(super) fn lead_active_site(&mut self) {
+        self.activate();
+        // What was heard may have been of other slots, or of data that a failover has lost.
+        self.replication.sites.heard = Heard::default();
+        if self.is_active_site() && self.replication.sites.readers.is_empty() {
+            // After a failover the peers need a moment to find this node.
+            self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
+        }
+    }
+
+    /// Fails if an active-active site does not run this write here, whatever its keys hold.
+    #[cold]
+    pub(in crate::server) fn check_merge(&self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
+        self.replication.sites.writer.check(table::details(spec), args)
+    }
+
+    /// Adds what this master has written to the stream.
+    pub(in crate::server) fn replicate_written(&mut self, cause: Cause) {
+        let mut written = std::mem::take(&mut self.replication.sites.writer.written);
+        let replicate = |server: &mut Self| {
+            written
+                .iter()
+                .for_each(|(key, update)| server.replicate(cause, 0, &[COMMAND.as_bytes(), key, update]));
+        };
+        if written.len() > 1 {
+            self.atomically(replicate)
+        } else {
+            replicate(self)
+        }
+        self.stats.dirty += u64::from(!written.is_empty() && self.execution.effects().dirty() == 0);
+        written.clear();
+        self.replication.sites.writer.written = written;
+    }
+
+    /// Applies an update, and adds it to the stream.
+    pub(super) fn take_update(&mut self, cause: Cause, key: &[u8], update: &[u8]) -> Result<(), String> {
+        let words = [COMMAND.as_bytes(), key, update];
+        self.execute_silently(0, Args::new(&words))?;
+        self.replicate(cause, 0, &words);
+        Ok(())
+    }
+
+    /// Applies updates that this node has made, which therefore cannot fail.
+    pub(in crate::server) fn take_updates(&mut self, cause: Cause, updates: &Updates) {
+        updates.iter().for_each(|(key, update)| _ = self.take_update(cause, key, update));
+    }
+
+    /// Does some upkeep in the slots of this shard, and replicates it.
+    fn upkeep<R>(&mut self, work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R) -> Option<R> {
+        let slots = &self.routing.config().filter(|_| self.may_originate())?.slots;
+        let (mut void, mut effects) = Default::default();
+        let ctx = &mut Ctx {
+            keyspace: &mut self.keyspace,
+            db: 0,
+            now: self.clock.unix_ms,
+            reply: Reply::new(&mut void, Protocol::Resp2),
+            effects: &mut effects,
+            random: &mut self.random,
+            settings: &self.settings,
+        };
+        let result = work(&mut self.replication.sites.writer, ctx, slots);
+        self.keyspace.settle_touched(true);
+        self.replicate_written(Cause::Expiry);
+        self.replicate_expired(None);
+        Some(result)
+    }
+
+    /// Removes some expired keys. Another site may have prolonged a key, so it stays hidden until all were heard beyond its time.
+    pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
+        let now = self.clock.unix_ms;
+        let heard = self.replication.sites.heard_ms(now).max(now.saturating_sub(LONGEST_WAIT_MS));
+        let is_short =
+            self.memory_limit().is_some_and(|limit| self.counted_memory() > limit - limit / PART_FOR_RESETS);
+        let before = if is_short { now } else { heard };
+        let found = self.upkeep(|site, ctx, slots| site.expire(ctx, slots, before, budget));
+        found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
+    }
+
+    /// Periodic work: forgets the records of removals that no site needs, or that are beyond their bounds.
+    pub(in crate::server) fn tend_active_site(&mut self) {
+        self.activate();
+        if !self.keyspace.is_active() {
+            return;
+        }
+        let (now, sites) = (self.clock.unix_ms, &self.replication.sites);
+        let settled = if sites.is_wished && sites.peers.is_empty() { now } else { sites.heard.settled_ms };
+        let settled = settled.saturating_sub(SETTLING_MS).max(now.saturating_sub(LONGEST_WAIT_MS));
+        let most = self.memory_limit().map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
+        for _ in 0..MOST_SWEEPS {
+            let before = if active::resets_memory(&self.keyspace) as u64 > most { u64::MAX } else { settled };
+            if self.upkeep(|site, ctx, slots| site.sweep_resets(ctx, slots, before, SWEEP)).unwrap_or(0) == 0
+            {
+                break;
+            }
+        }
+        self.upkeep(|site, ctx, slots| site.sweep_expiries(ctx, slots, SWEEP));
+    }
+}

@@ -1,0 +1,206 @@
+//! What a master of an active-active site does for the links: see [`kv_crdt::protocol`].
+
+use std::time::{Duration, Instant};
+
+use kv_core::control::digest;
+use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::protocol::{COMMAND, Heard, State};
+use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
+use kv_data::active;
+
+use crate::command::{Args, CommandError, CommandResult, change_libraries};
+use crate::resp::encode;
+use crate::server::gate::admission::out_of_memory;
+use crate::server::{Cause, Refusal, Server};
+use crate::warning;
+
+/// No further slot is added to an answer of so many bytes, or after so much time.
+const COPY_BYTES: usize = 1024 * 1024;
+const COPY_TIME: Duration = Duration::from_millis(2);
+
+/// What the link of another site asks for.
+impl Server {
+    /// `STATE`, for all links.
+    pub(crate) fn active_state(&mut self) -> Result<State, CommandError> {
+        let (status, term) = (self.site_status()?, self.term()?);
+        let sites = &self.replication.sites;
+        Ok(State {
+            status,
+            peers: sites.peers.clone(),
+            is_active: self.keyspace.is_active(),
+            term,
+            origin: active::origin(&self.keyspace),
+            kept: sites.readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),
+            heard_ms: sites.heard_ms(self.clock.unix_ms),
+            conflicts: active::conflicts_total(&self.keyspace),
+        })
+    }
+
+    fn term(&self) -> Result<String, Refusal> {
+        let config = self.routing.config().ok_or(Refusal::NotMaster)?;
+        Ok(digest(format!("{} {} {}", self.log.history().replid, config.epoch, config.slots).as_bytes()))
+    }
+
+    /// The state, for a site that may read this one.
+    fn state_for(&mut self, peer: &str) -> Result<State, CommandError> {
+        if !self.replication.sites.peers.iter().any(|known| known == peer) {
+            return Err(CommandError::text(
+                "NOPEER spec.sites.peers of this cluster does not name that site",
+            ));
+        }
+        self.active_state()
+    }
+
+    /// `SITESYNC UPDATES`.
+    pub(crate) fn updates_for(
+        &mut self,
+        peer: &str,
+        from: (&str, u64),
+        kept: u64,
+    ) -> Result<(State, Vec<u8>), CommandError> {
+        let state = self.state_for(peer)?;
+        let bytes = self.read_for_peer(peer, &state.status.head, from, kept);
+        Ok((state, bytes))
+    }
+
+    /// `SITESYNC CONTEXTS`.
+    pub(crate) fn contexts_for(&mut self, peer: &str) -> Result<(State, Vec<u8>), CommandError> {
+        let (state, mut out) = (self.state_for(peer)?, Vec::new());
+        for (slot, context) in self.contexts(&state.status.slots).filter(|(_, context)| !context.is_empty()) {
+            encode(&mut out, &[COMMAND.as_bytes(), b"", &Update::Context(slot, context).encode()]);
+        }
+        Ok((state, out))
+    }
+
+    fn contexts(&self, slots: &SlotSet) -> impl Iterator<Item = (Slot, Context)> {
+        slots.iter().map(|slot| (slot, active::context(&self.keyspace, slot)))
+    }
+
+    /// `SITESYNC COPY`. Slots that the other site has in full count as covered, and have no copy.
+    pub(crate) fn copies_for(
+        &mut self,
+        peer: &str,
+        wanted: &[u8],
+    ) -> Result<(SlotSet, Vec<u8>), CommandError> {
+        let own = self.state_for(peer)?.status.slots;
+        let (began, mut covered, mut out) = (Instant::now(), SlotSet::default(), Vec::new());
+        for (slot, base) in Vec::<(Slot, Context)>::decode(wanted)? {
+            if !own.contains(slot) {
+                return Err(moved());
+            }
+            active::copy(&self.keyspace, slot, base).into_iter().for_each(|copy| copy.write(&mut out));
+            covered.insert(slot);
+            if out.len() >= COPY_BYTES || began.elapsed() >= COPY_TIME {
+                break;
+            }
+        }
+        Ok((covered, out))
+    }
+}
+
+fn moved() -> CommandError {
+    CommandError::text("TRYAGAIN these slots are moving")
+}
+
+/// What the link of this site asks for.
+impl Server {
+    /// Fails unless this master may add to its stream now, and is what the link takes it for.
+    fn check_term(&mut self, term: &str) -> CommandResult {
+        self.stream_head()?;
+        self.check_groups_agreed()?;
+        if self.term()? != term {
+            return Err(CommandError::text("STALE this shard has another master or other slots by now"));
+        }
+        if !self.keyspace.is_active() {
+            return Err(CommandError::text("ERR this shard had keys before it was to be active-active"));
+        }
+        if !self.may_originate() || self.may_be_replaced() {
+            return Err(CommandError::text("TRYAGAIN writes are held"));
+        }
+        self.disk_error().map_or(Ok(()), |why| Err(CommandError::text(format!("MISCONF {why}"))))
+    }
+
+    fn check_slot(&self, slot: Slot) -> CommandResult {
+        let is_own = self.routing.config().is_some_and(|config| config.slots.contains(slot));
+        if is_own && !self.holds_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
+    }
+
+    /// `KV SITE UPDATE`, with keys and updates in turn. Returns the slots that are behind.
+    pub(crate) fn take_peer_updates(&mut self, term: &str, words: &[&[u8]]) -> Result<SlotSet, CommandError> {
+        self.check_term(term)?;
+        let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
+        let slots = pairs.iter().map(|[_, update]| Update::slot(update).ok_or(kv_crdt::Malformed));
+        let slots = slots.collect::<Result<Vec<_>, _>>()?;
+        slots.iter().try_for_each(|slot| self.check_slot(*slot))?;
+        if self.is_full_for_sites() {
+            return Err(out_of_memory());
+        }
+        let (mut behind, mut outcome) = (SlotSet::default(), Ok(()));
+        self.atomically(|server| {
+            outcome = pairs.iter().zip(slots).try_for_each(|([key, update], slot)| {
+                let is_behind = match active::admit(&server.keyspace, key, update)? {
+                    Admission::Known => false,
+                    Admission::Behind => true,
+                    Admission::Apply => server
+                        .take_update(Cause::Client, key, update)
+                        .inspect_err(|why| {
+                            warning!("A write of another site fails, so its slot is merged anew: {why}")
+                        })
+                        .is_err(),
+                };
+                if is_behind {
+                    behind.insert(slot);
+                }
+                Ok(())
+            });
+        });
+        outcome.map(|()| behind)
+    }
+
+    /// `KV SITE WANTED`.
+    pub(crate) fn wanted(&mut self, term: &str, slots: &SlotSet) -> Result<Vec<u8>, CommandError> {
+        self.check_term(term)?;
+        slots.iter().try_for_each(|slot| self.check_slot(slot))?;
+        Ok(self.contexts(slots).collect::<Vec<_>>().encode())
+    }
+
+    /// `KV SITE MERGE`. Each slot is one transaction.
+    pub(crate) fn merge_copies(&mut self, term: &str, copies: &[u8]) -> CommandResult {
+        self.check_term(term)?;
+        let mut rest = Reader(copies);
+        while !rest.0.is_empty() {
+            let copy: SlotCopy<'_> = rest.read()?;
+            self.check_slot(copy.slot)?;
+            if !copy.missing.is_empty() && self.is_full_for_sites() {
+                return Err(out_of_memory());
+            }
+            if !copy.fits(&active::context(&self.keyspace, copy.slot)) {
+                return Err(CommandError::text("STALE this shard has lost writes since it asked"));
+            }
+            let updates = active::merge(&self.keyspace, &copy)?;
+            self.stats.merged_slots += u64::from(!updates.is_empty());
+            self.atomically(|server| server.take_updates(Cause::Client, &updates));
+        }
+        Ok(())
+    }
+
+    /// `KV SITE HEARD`.
+    pub(crate) fn note_heard(&mut self, term: &str, heard: Heard) -> CommandResult {
+        self.check_term(term)?;
+        self.replication.sites.heard = heard;
+        Ok(())
+    }
+
+    /// `KV SITE FUNCTIONS`.
+    pub(crate) fn take_functions(&mut self, term: &str, payload: &[u8]) -> CommandResult {
+        self.check_term(term)?;
+        if self.replication.sites.writer.primary.is_none() {
+            return Err(CommandError::text("ERR this site is the primary, whose functions count"));
+        }
+        let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];
+        change_libraries(&mut self.functions, Args::new(&words), None)?;
+        self.stats.dirty += 1;
+        self.replicate(Cause::Client, 0, &words);
+        Ok(())
+    }
+}

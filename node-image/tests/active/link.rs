@@ -1,0 +1,86 @@
+//! A link between single masters, which does one thing at a time.
+
+use kv_core::slot::SlotSet;
+use kv_crdt::Update;
+use kv_crdt::protocol::State;
+use redis::{FromRedisValue, RedisResult, Value};
+
+use crate::support::{Process, eventually};
+
+/// Makes a node part of one of the sites `eu` and `us`. The first is the primary.
+pub fn join(node: &Process, site: &str) {
+    let peer = if site == "eu" { "us" } else { "eu" };
+    let directives = serde_json::json!({
+        "kv-site": site, "kv-site-primary": "eu", "kv-site-mode": "active-active", "kv-site-peers": peer,
+    });
+    node.control(&["CONFIG", &directives.to_string()]).unwrap();
+}
+
+/// A master, and the number of its shard.
+#[derive(Clone, Copy)]
+pub struct Master<'a>(pub &'a Process, pub u16);
+
+impl Master<'_> {
+    /// Sends the words of a command, the cluster and the shard, and further arguments.
+    pub fn ask<T: FromRedisValue>(self, command: &str, args: &[&[u8]]) -> RedisResult<T> {
+        let client = redis::Client::open(format!("redis://kv-operator:secret@127.0.0.1:{}/", self.0.port))?;
+        let mut request = redis::Cmd::new();
+        request.arg(command.split(' ').collect::<Vec<_>>()).arg("uid").arg(self.1);
+        args.iter().for_each(|arg| _ = request.arg(*arg));
+        request.query(&mut client.get_connection()?)
+    }
+
+    pub fn state(self) -> State {
+        let text: String = eventually("a master answers", || self.ask("SITESYNC STATE", &[]).ok());
+        serde_json::from_str(&text).unwrap()
+    }
+
+    /// Takes in the updates among compressed commands. Returns the slots that are behind.
+    fn take(self, own: &State, compressed: &[u8]) -> SlotSet {
+        let bytes = zstd::stream::decode_all(compressed).unwrap();
+        let (mut parser, mut rest, mut words) = (redis::Parser::new(), bytes.as_slice(), Vec::new());
+        while let Ok(Value::Array(command)) = parser.parse_value(&mut rest) {
+            if let [Value::BulkString(name), Value::BulkString(key), Value::BulkString(update)] =
+                command.as_slice()
+                && name == b"CRDT"
+                && Update::route(update).is_some_and(|route| own.status.slots.contains(route.slot))
+            {
+                words.extend([key.clone(), update.clone()]);
+            }
+        }
+        let args: Vec<&[u8]> =
+            [own.term.as_bytes()].into_iter().chain(words.iter().map(Vec::as_slice)).collect();
+        serde_json::from_str(&self.ask::<String>("KV SITE UPDATE", &args).unwrap()).unwrap()
+    }
+
+    /// Applies the stream of another site from an offset on, which must be less than one piece. Returns the slots that are behind.
+    pub fn follow(self, from: Self, offset: u64) -> SlotSet {
+        let (own, head) = (self.state(), from.state().status.head);
+        let offset = offset.to_string();
+        let args =
+            [own.status.wish.site.as_bytes(), head.replid.as_bytes(), offset.as_bytes(), offset.as_bytes()];
+        let bytes = eventually("the stream is confirmed", || {
+            let (state, bytes): (String, Vec<u8>) = from.ask("SITESYNC UPDATES", &args).unwrap();
+            (serde_json::from_str::<State>(&state).unwrap().status.head.confirmed >= head.end)
+                .then_some(bytes)
+        });
+        self.take(&own, &bytes)
+    }
+
+    /// Merges the slots that are behind another site, and returns how many they were.
+    pub fn catch_up(self, from: Self) -> usize {
+        let own = self.state();
+        let (site, term) = (own.status.wish.site.as_bytes(), own.term.as_bytes());
+        let (_, contexts): (String, Vec<u8>) = from.ask("SITESYNC CONTEXTS", &[site]).unwrap();
+        let mut behind = self.take(&own, &contexts);
+        let count = behind.len();
+        while !behind.is_empty() {
+            let wanted: Vec<u8> =
+                self.ask("KV SITE WANTED", &[term, &serde_json::to_vec(&behind).unwrap()]).unwrap();
+            let (covered, copies): (String, Vec<u8>) = from.ask("SITESYNC COPY", &[site, &wanted]).unwrap();
+            self.ask::<()>("KV SITE MERGE", &[term, &copies]).unwrap();
+            behind = behind.without(&serde_json::from_str(&covered).unwrap());
+        }
+        count
+    }
+}

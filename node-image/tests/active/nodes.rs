@@ -1,0 +1,220 @@
+//! Real nodes: their streams, files, replicas and moves.
+
+use kv_core::id::Epoch;
+use kv_core::slot::SlotSet;
+use kv_crdt::protocol::{Conflict, Heard};
+
+use crate::link::{Master, join};
+use crate::support::content::{assert_same, content};
+use crate::support::pair::Pair;
+use crate::support::shard::{Shard, accept, config, streaming, tell_map};
+use crate::support::wire::{Wire, blocked};
+use crate::support::{Process, until};
+
+fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
+    let shard = Shard::with(args, replicas, |_| ());
+    shard.nodes.iter().for_each(|node| join(node, name));
+    shard
+}
+
+/// Runs commands that `;` separates on one connection, and returns the last reply.
+fn run(node: &Process, lines: &str) -> String {
+    let mut wire = Wire::connect(node);
+    let replies: Vec<_> = lines.split(';').map(|line| wire.run(line.trim())).collect();
+    replies.last().unwrap().clone()
+}
+
+fn get(node: &Process, key: &str) -> Option<String> {
+    node.run(&["GET", key]).unwrap()
+}
+
+/// Keys of all types, with elements that are counters.
+const FILL: &str = "SET s v; SET t v EX 10000; INCRBY n 5; HSET h f v g w; HINCRBY h n 2; SADD e a b; ZADD z 1.5 m; EXPIRE z 10000; \
+                    RPUSH l a b; XADD x 1-1 f v; SET gone v; DEL gone; SELECT 9; SET s nine; INCR n";
+
+const DATABASES: [&str; 2] = ["--cluster-databases", "16"];
+
+#[test]
+fn writes_of_clients_scripts_and_transactions_go_both_ways_once() {
+    let (eu, us) = (site("eu", &DATABASES, 1), site("us", &DATABASES, 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    let starts = [a, b].map(|master| master.state().status.head.end);
+    run(a.0, FILL);
+    run(b.0, "MULTI; INCR {n}1; SADD {n}2 m; EXEC; SET s later");
+    let () =
+        b.0.run(&["EVAL", "redis.call('INCRBY', KEYS[1], 10) redis.call('INCR', KEYS[1])", "1", "n"])
+            .unwrap();
+    for _ in 0..2 {
+        assert!(b.follow(a, starts[0]).is_empty() && a.follow(b, starts[1]).is_empty());
+    }
+    assert_eq!((get(a.0, "n").unwrap(), get(a.0, "s").unwrap()), ("16".into(), "later".into()));
+    assert_same(&content(b.0), &content(a.0), "the other site");
+    assert_eq!((a.catch_up(b), b.catch_up(a)), (0, 0));
+    let end = a.state().status.head.end;
+    until("the replica has all", || eu.nodes[1].info("master_repl_offset").parse::<u64>().unwrap() >= end);
+    for node in [a.0, b.0, &eu.nodes[1]] {
+        let conflicts: Vec<Conflict> =
+            serde_json::from_str(&node.run::<String>(&["SITESYNC", "CONFLICTS"]).unwrap()).unwrap();
+        assert_eq!(conflicts.iter().map(|conflict| conflict.key.as_str()).collect::<Vec<_>>(), ["s"]);
+    }
+}
+
+#[test]
+fn a_write_of_another_site_wakes_waiters_breaks_watches_and_sends_events() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &["--notify-keyspace-events", "EA"], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    let [mut waiter, mut watcher, mut listener] = [(); 3].map(|()| Wire::connect(b.0));
+    waiter.send(&["BZPOPMIN", "z", "0"]);
+    until("it waits", || blocked(b.0) == 1);
+    watcher.run("WATCH k");
+    listener.run("SUBSCRIBE __keyevent@0__:set");
+    let start = a.state().status.head.end;
+    run(a.0, "ZADD z 1 m; SET k v");
+    b.follow(a, start);
+    assert!(waiter.read().contains('m') && listener.read().contains("message"));
+    watcher.run("MULTI");
+    watcher.run("SET k mine");
+    watcher.run("EXEC");
+    a.catch_up(b);
+    assert_eq!((get(a.0, "k").unwrap(), a.0.run::<u64>(&["EXISTS", "z"]).unwrap()), ("v".into(), 0));
+}
+
+#[test]
+fn refusals_name_their_cause_and_change_nothing() {
+    let (us, plain) = (site("us", &[], 0), Shard::new(0, |_| ()));
+    let (node, master) = (us.master(), Master(us.master(), 0));
+    assert!(run(node, "RPUSH l a").contains("the site 'eu'"));
+    assert!(run(node, "FUNCTION FLUSH").contains("WRONGSITE"));
+    assert!(run(node, "MULTI; SET {l}k v; RPUSH l a; EXEC").contains("EXECABORT"));
+    for line in ["FLUSHALL", "MIGRATE 127.0.0.1 0 k 0 1", "CRDT k x"] {
+        assert!(run(node, line).contains("not available in an active-active cluster"), "{line}");
+    }
+    let term = master.state().term;
+    let code = |master: Master<'_>, command, args: &[&[u8]]| {
+        master.ask::<()>(command, args).unwrap_err().code().unwrap().to_owned()
+    };
+    assert_eq!(code(master, "KV SITE UPDATE", &[b"other"]), "STALE");
+    assert_eq!(code(master, "KV SITE UPDATE", &[term.as_bytes(), b"k", b"d\0\0\x01"]), "ERR");
+    assert_eq!(code(master, "KV SITE MERGE", &[term.as_bytes(), b"no copy"]), "ERR");
+    assert_eq!(code(master, "SITESYNC CONTEXTS", &[b"asia"]), "NOPEER");
+    assert_eq!(code(master, "SITESYNC STATUS", &[]), "WRONGMODE");
+    assert_eq!(code(Master(plain.master(), 0), "SITESYNC STATE", &[]), "WRONGMODE");
+    assert_eq!(node.run::<u64>(&["DBSIZE"]).unwrap(), 0);
+
+    assert!(run(plain.master(), "SET k v; CRDT k x").contains("internal command"));
+    join(plain.master(), "eu");
+    assert!(!Master(plain.master(), 0).state().is_active, "it has a key that no other site would get");
+}
+
+#[test]
+fn files_and_full_copies_have_the_atoms() {
+    for (files, before) in [("yes", "PING"), ("yes", "BGREWRITEAOF"), ("no", "SAVE")] {
+        let args = [&DATABASES[..], &["--appendonly", files, "--appendfsync", "always"]].concat();
+        let (mut eu, us) = (site("eu", &args, 0), site("us", &DATABASES, 0));
+        let b = Master(us.master(), 0);
+        run(eu.master(), FILL);
+        b.catch_up(Master(eu.master(), 0));
+        run(b.0, "DEL n s; HDEL h f");
+        run(eu.master(), &format!("INCR n; DEL e; {before}"));
+        until("the files are written", || {
+            ["aof_rewrite_in_progress", "aof_rewrite_scheduled"]
+                .iter()
+                .all(|field| eu.master().info(field) == "0")
+        });
+        eu.nodes[0].kill();
+        eu.nodes[0].restart();
+
+        // A new replica gets a full copy, and takes over.
+        let fresh = Process::managed("s-0-1", &DATABASES);
+        let (nodes, second) = ([eu.master(), &fresh], config(2, eu.master(), &[&fresh]));
+        nodes.iter().for_each(|node| join(node, "eu"));
+        nodes.iter().for_each(|node| drop(accept(node, &second).unwrap()));
+        tell_map(&nodes, &second);
+        until("the replica streams", || streaming(&fresh));
+        let third = config(3, &fresh, &[]);
+        accept(&fresh, &third).unwrap();
+        tell_map(&[&fresh], &third);
+
+        let a = Master(&fresh, 0);
+        a.catch_up(b);
+        b.catch_up(a);
+        assert_same(&content(b.0), &content(a.0), before);
+        assert_eq!((get(a.0, "n"), get(a.0, "s"), get(a.0, "t")), (Some("1".into()), None, Some("v".into())));
+        assert_eq!(b.0.run::<u64>(&["EXISTS", "e"]).unwrap(), 0);
+    }
+}
+
+#[test]
+fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
+    let (mut eu, us) = (site("eu", &["--save", ""], 0), site("us", &[], 0));
+    let b = Master(us.master(), 0);
+    run(eu.master(), "SET {k}old v; INCRBY k 5");
+    b.catch_up(Master(eu.master(), 0));
+    eu.nodes[0].kill();
+    eu.nodes[0].restart();
+    join(eu.master(), "eu");
+    eu.config.epoch = Epoch(2);
+    eu.accept();
+    tell_map(&[eu.master()], &eu.config);
+    let a = Master(eu.master(), 0);
+    assert_eq!(a.0.run::<u64>(&["INCR", "k"]).unwrap(), 1);
+    b.catch_up(a);
+    a.catch_up(b);
+    assert!([a, b].iter().all(|site| get(site.0, "k").unwrap() == "6" && get(site.0, "{k}old").is_some()));
+}
+
+#[test]
+fn a_move_takes_the_atoms_along_and_deletes_nothing_elsewhere() {
+    let (mut eu, us) = (Pair::with(&DATABASES), site("us", &DATABASES, 0));
+    eu.nodes.iter().for_each(|node| join(node, "eu"));
+    let b = Master(us.master(), 0);
+    run(b.0, "INCR theirs; SET dead v");
+    Master(&eu.nodes[0], 0).catch_up(b);
+    let start = Master(&eu.nodes[0], 0).state().status.head.end;
+    run(&eu.nodes[0], &format!("DEL theirs dead; DEL theirs; DEL dead; {FILL}"));
+    let fields: Vec<_> = (0..2000).map(|n| format!("{n} v")).collect();
+    run(&eu.nodes[0], &format!("HSET large {}", fields.join(" ")));
+    let expected = content(&eu.nodes[0]);
+    run(b.0, "INCR theirs");
+
+    eu.move_slots(&SlotSet::all());
+    let (old, new) = (Master(&eu.nodes[0], 0), Master(&eu.nodes[1], 1));
+    until("the source is empty", || {
+        old.0.report().keys == 0 && old.0.info("kv_site_deletion_records_bytes") == "0"
+    });
+    assert_same(&content(new.0), &expected, "the target");
+    assert!(b.follow(old, start).is_empty());
+    assert_eq!(b.catch_up(new), 0);
+    new.catch_up(b);
+    assert_same(&content(b.0), &content(new.0), "the other site");
+    assert_eq!(
+        (get(new.0, "theirs").unwrap(), get(new.0, "dead"), get(b.0, "s").unwrap()),
+        ("1".into(), None, "v".into())
+    );
+}
+
+#[test]
+fn expired_keys_and_records_go_once_the_other_site_was_heard() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    run(b.0, "INCR n");
+    a.catch_up(b);
+    run(a.0, "DEL n; SET k v PX 1");
+    until("the key is hidden", || get(a.0, "k").is_none());
+    assert!(a.0.report().keys == 1 && a.0.info("kv_site_deletion_records_bytes") != "0");
+    let heard = Heard { sites: [("us".to_owned(), u64::MAX)].into(), settled_ms: u64::MAX };
+    a.ask::<()>("KV SITE HEARD", &[a.state().term.as_bytes(), &serde_json::to_vec(&heard).unwrap()]).unwrap();
+    until("both are gone", || a.0.report().keys == 0 && a.0.info("kv_site_deletion_records_bytes") == "0");
+    b.catch_up(a);
+    assert_eq!(b.0.report().keys, 0);
+}
+
+#[test]
+fn a_full_site_evicts_nothing_but_does_not_wait_for_others() {
+    let eu = site("eu", &["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru"], 0);
+    let (node, value) = (eu.master(), "v".repeat(100_000));
+    let () = node.run(&["SET", "brief", "v", "PX", "1"]).unwrap();
+    let written = (0..100).take_while(|n| node.run::<()>(&["SET", &n.to_string(), &value]).is_ok()).count();
+    assert!(written < 100 && node.info("evicted_keys") == "0");
+    until("the expired key is removed", || node.report().keys == written as u64);
+}

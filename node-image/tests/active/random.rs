@@ -1,0 +1,209 @@
+//! Random commands of all kinds. `SEED` replays a failure.
+
+use std::collections::BTreeSet;
+
+use kv_core::slot::Slot;
+use kv_data::active::{self, Updates, Walk};
+use kv_data::command::row::Merge;
+use kv_data::command::{Flags, ROWS};
+use kv_data::keyspace::ExpiryMode;
+use kv_data::resp::Protocol;
+
+use crate::commands::content::{Content, contents};
+use crate::commands::generate::Generator;
+use crate::commands::node::{Node, words};
+use crate::commands::reply::Reply;
+use crate::site::{Site, heal, pair};
+
+/// What the shared templates lack: long strings, short lives, and more clashes.
+const MORE: &str = "
+SETRANGE $s 2000 $v
+APPEND $s $v
+PEXPIRE $k (1 | 50 | 500)
+SET $k $i [ PX 50 ]
+INCRBY $k $i
+HINCRBY $k $f $i
+ZINCRBY $k $d $f
+SADD $k $f
+DEL $k
+PFDEBUG TODENSE $u
+";
+
+fn seeds(short: u64) -> impl Iterator<Item = u64> {
+    let count = if std::env::var_os("KV_TEST_LONG").is_some() { short * 30 } else { short };
+    let seeds =
+        std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(0..count, |seed| seed..seed + 1);
+    seeds.inspect(|seed| println!("SEED={seed}"))
+}
+
+/// The writes on data that an active-active site runs.
+fn writes() -> BTreeSet<String> {
+    let rows = ROWS.iter().copied().flatten().filter(|row| row.spec.flags.contains(Flags::WRITE));
+    rows.filter(|row| !matches!(row.details.merge, Some(Merge::Never(_))))
+        .map(|row| row.spec.name.to_uppercase())
+        .collect()
+}
+
+/// Random writes.
+struct Commands {
+    generator: Generator<fastrand::Rng>,
+    writes: BTreeSet<String>,
+}
+
+impl Commands {
+    fn new(seed: u64) -> Self {
+        Self { generator: Generator::new(fastrand::Rng::with_seed(seed)).with(MORE), writes: writes() }
+    }
+
+    fn next(&mut self, site: &mut Site) -> Vec<Vec<u8>> {
+        if self.generator.source.u8(..60) == 0 {
+            let (from, to) = (self.generator.value("k"), self.generator.value("k"));
+            let name = if self.generator.source.bool() { "RESTORE" } else { "RESTORE-ASKING" };
+            if let Reply::Bulk(payload) = site.execute(&["DUMP".into(), from.into()]) {
+                return vec![name.into(), to.into(), "0".into(), payload, "REPLACE".into()];
+            }
+        }
+        let all = std::iter::repeat_with(|| self.generator.next(site.now));
+        all.into_iter()
+            .find(|argv| self.writes.contains(&String::from_utf8_lossy(&argv[0]).to_uppercase()))
+            .unwrap()
+    }
+}
+
+#[test]
+fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
+    let mut unused = writes();
+    for seed in seeds(6) {
+        let (mut site, mut commands) = (Site::new(0, seed), Commands::new(seed));
+        let mut plain = Node::new(ExpiryMode::Delete, Protocol::Resp2, seed);
+        for step in 0..4000 {
+            site.now += 1;
+            let argv = commands.next(&mut site);
+            let (name, before) = (String::from_utf8_lossy(&argv[0]).to_uppercase(), site.stream.len());
+            let reply = site.execute(&argv);
+            if site.stream.len() > before {
+                unused.remove(&name);
+            }
+            // Each chooses its own members.
+            if name == "SPOP" {
+                let popped = if let Reply::Array(_, members) = reply { members } else { vec![reply] };
+                for member in popped {
+                    if let Reply::Bulk(member) = member {
+                        plain.execute(&["SREM".into(), argv[1].clone(), member], site.now);
+                    }
+                }
+                continue;
+            }
+            let expected = plain.execute(&argv, site.now).0;
+            assert!(
+                reply == expected || name.starts_with("BF."),
+                "{}: {reply:?}, not {expected:?}",
+                words(&argv)
+            );
+            if step % 200 == 199 {
+                let shown = |keyspace| {
+                    let mut all = contents(keyspace);
+                    all.retain(|_, (value, at)| {
+                        !(1..site.now).contains(at) && !matches!(value, Content::Bloom(_))
+                    });
+                    all
+                };
+                assert_eq!(shown(&site.keyspace), shown(&plain.keyspace));
+            }
+        }
+        site.successor(site.stream.len()).assert_same(&site, "the replica");
+    }
+    // These need the bytes of a filter; `rules.rs` has them.
+    unused.retain(|name| !name.starts_with("BF.LOAD"));
+    assert!(unused.is_empty() || std::env::var_os("SEED").is_some(), "never changed anything: {unused:?}");
+}
+
+/// Moves all slots to a new shard while commands run, and removes them from the old one.
+fn move_slots(site: &mut Site, commands: &mut Commands) {
+    let mut target = site.successor(0);
+    let mut begun = BTreeSet::<Slot>::new();
+    while let Some(slot) = site.slots().into_iter().find(|slot| !begun.contains(slot)) {
+        let (mut walk, mut updates) = (Walk::default(), Updates::default());
+        updates.push_context(slot, active::context(&site.keyspace, slot));
+        begun.insert(slot);
+        while walk.send(&site.keyspace, slot, &mut updates).is_some() || !updates.is_empty() {
+            target.apply_all(&std::mem::take(&mut updates));
+            let (before, argv) = (site.stream.len(), commands.next(site));
+            site.execute(&argv);
+            let changes = site.stream[before..].iter();
+            let of_begun =
+                changes.filter(|(_, update)| begun.contains(&kv_crdt::Update::slot(update).unwrap()));
+            of_begun.for_each(|(key, update)| target.apply(key, update));
+        }
+    }
+    target.assert_same(site, "the target of the move");
+    for slot in begun {
+        for _ in 0..100 {
+            site.apply_all(&active::purge(&site.keyspace, slot));
+        }
+        assert!(!active::has_hidden(&site.keyspace, slot));
+    }
+    *site = target;
+}
+
+#[test]
+fn sites_become_equal_whatever_they_write_lose_and_miss() {
+    for seed in seeds(40) {
+        let (mut random, mut commands) = (fastrand::Rng::with_seed(seed), Commands::new(seed));
+        let count = random.usize(2..=3);
+        let mut sites: Vec<_> = (0..count).map(|number| Site::new(number, random.u64(..))).collect();
+        sites.iter_mut().for_each(|site| site.now += random.choice([0, 0, 20, 3_600_000]).unwrap());
+        // How far each site has read each stream. It is not corrected after a failover.
+        let mut read = vec![vec![0; count]; count];
+        for _ in 0..1200 {
+            sites.iter_mut().for_each(|site| site.now += 1);
+            let to = random.usize(..count);
+            let from = (to + random.usize(1..count)) % count;
+            let (site, peer) = pair(&mut sites, to, from);
+            match random.u32(..1000) {
+                0..40 => {
+                    let start = read[to][from].min(peer.stream.len());
+                    read[to][from] = random.usize(start..=peer.stream.len());
+                    let behind = site.receive(&peer.stream[start..read[to][from]]);
+                    site.merge(peer, behind.into_iter().filter(|_| random.bool()));
+                }
+                40..44 => site.merge(peer, peer.slots().into_iter().filter(|_| random.bool())),
+                44..47 => read[to][from] = random.usize(..=peer.stream.len()),
+                47..49 => *site = site.successor(site.stream.len().saturating_sub(random.usize(..40))),
+                49..51 => site.restart(),
+                51..56 => site.tidy(site.now.saturating_sub(random.u64(..200))),
+                56 => move_slots(site, &mut commands),
+                // For a moment two sites may take themselves for the primary.
+                57..60 => site.writer.primary = site.writer.primary.take().xor(Some("other".to_owned())),
+                _ => {
+                    let argv = commands.next(site);
+                    site.execute(&argv);
+                }
+            }
+        }
+        heal(&mut sites, random.bool());
+        for site in &mut sites {
+            site.successor(site.stream.len()).assert_same(site, "the replica");
+        }
+        // Nothing is left of keys that are gone.
+        let site = &mut sites[0];
+        site.writer.primary = None;
+        for (db, key) in site.contents().into_keys() {
+            site.with(false, |site, ctx| {
+                let row = ROWS.iter().copied().flatten().find(|row| row.spec.name == "del").unwrap();
+                ctx.db = db;
+                let words: [&[u8]; 2] = [b"DEL", &key];
+                site.write(
+                    ctx,
+                    (row.spec.keys, row.details),
+                    row.spec.handler,
+                    kv_data::command::Args::new(&words),
+                )
+                .unwrap();
+            });
+        }
+        site.tidy(u64::MAX);
+        heal(&mut sites, false);
+        assert!(sites.iter().all(|site| site.keyspace.is_empty()));
+    }
+}

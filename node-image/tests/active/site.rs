@@ -1,0 +1,209 @@
+//! A site that is one keyspace, with its stream.
+
+use std::collections::BTreeSet;
+
+use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
+use kv_data::active::{self, Updates};
+use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
+use kv_data::keyspace::{ExpiryMode, Keyspace};
+use kv_data::rdb::{self, Aux, Finisher, Format, RdbWriter};
+use kv_data::resp::{Protocol, Reply as Writer};
+
+use crate::commands::content::{Contents, contents};
+use crate::commands::node::DATABASES;
+use crate::commands::reply::Reply;
+
+pub const START_MS: u64 = 1_800_000_000_000;
+
+pub struct Site {
+    pub keyspace: Keyspace,
+    pub writer: active::Site,
+    /// Keys and updates.
+    pub stream: Vec<(Vec<u8>, Vec<u8>)>,
+    pub now: u64,
+    random: fastrand::Rng,
+}
+
+impl Site {
+    /// The site with the number 0 is the primary.
+    pub fn new(number: usize, seed: u64) -> Self {
+        let (mut keyspace, mut writer) = (Keyspace::new(DATABASES), active::Site::default());
+        keyspace.activate();
+        writer.primary = (number > 0).then(|| "first".to_owned());
+        Self { keyspace, writer, stream: Vec::new(), now: START_MS, random: fastrand::Rng::with_seed(seed) }
+    }
+
+    /// Runs something as a master does. Returns its result, and its reply.
+    pub fn with<R>(
+        &mut self,
+        obeys: bool,
+        work: impl FnOnce(&mut active::Site, &mut Ctx<'_>) -> R,
+    ) -> (R, Vec<u8>) {
+        let settings = Settings {
+            max_bulk: 512 << 20,
+            cluster_enabled: false,
+            databases: DATABASES,
+            obeys,
+            is_part: false,
+        };
+        let (mut out, mut effects) = (Vec::new(), Effects::default());
+        self.keyspace.set_expiry_mode(if obeys { ExpiryMode::Ignore } else { ExpiryMode::Hide });
+        let ctx = &mut Ctx {
+            keyspace: &mut self.keyspace,
+            db: 0,
+            now: self.now,
+            reply: Writer::new(&mut out, Protocol::Resp2),
+            effects: &mut effects,
+            random: &mut self.random,
+            settings: &settings,
+        };
+        let result = work(&mut self.writer, ctx);
+        self.stream.extend(self.writer.written.iter().map(|(key, update)| (key.to_vec(), update.to_vec())));
+        self.writer.written.clear();
+        self.keyspace.take_expired();
+        (result, out)
+    }
+
+    pub fn execute(&mut self, argv: &[Vec<u8>]) -> Reply {
+        let words: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
+        let args = Args::new(&words);
+        let row = ROWS.iter().copied().flatten().find(|row| args.is(0, row.spec.name)).unwrap();
+        let sub = row.subcommands.iter().find(|sub| args.is(1, sub.spec.name.split_once('|').unwrap().1));
+        let asked = sub.map_or((row.spec.keys, row.details), |sub| (sub.spec.keys, sub.details));
+        let spec = kv_node::command::table::lookup(words[0]).unwrap();
+        let (result, out) = self.with(false, |site, ctx| {
+            spec.check(args).and_then(|()| site.write(ctx, asked, row.spec.handler, args))
+        });
+        result.map_or_else(|error| Reply::Line(format!("-{error}")), |()| Reply::read(&mut out.as_slice()))
+    }
+
+    /// Runs commands that `;` separates, and returns the last reply.
+    pub fn run(&mut self, lines: &str) -> String {
+        self.now += 1;
+        let words = |line: &str| line.split_whitespace().map(Vec::from).collect::<Vec<_>>();
+        let replies: Vec<_> = lines.split(';').map(|line| self.execute(&words(line))).collect();
+        format!("{:?}", replies.last().unwrap()).replace('"', "")
+    }
+
+    /// Applies an update as a replica does.
+    pub fn apply(&mut self, key: &[u8], update: &[u8]) {
+        self.with(true, |_, ctx| active::apply(ctx, key, update)).0.unwrap();
+        self.stream.push((key.to_vec(), update.to_vec()));
+    }
+
+    pub fn apply_all(&mut self, updates: &Updates) {
+        updates.iter().for_each(|(key, update)| self.apply(key, update));
+    }
+
+    /// Takes in a part of another site's stream. Returns the slots that are behind.
+    pub fn receive(&mut self, stream: &[(Vec<u8>, Vec<u8>)]) -> BTreeSet<Slot> {
+        let mut behind = BTreeSet::new();
+        for (key, update) in stream {
+            let Some(route) = Update::route(update) else { continue };
+            match active::admit(&self.keyspace, key, update).unwrap() {
+                Admission::Apply => self.apply(key, update),
+                Admission::Known => {}
+                Admission::Behind => _ = behind.insert(route.slot),
+            }
+        }
+        behind
+    }
+
+    pub fn merge(&mut self, from: &Self, slots: impl IntoIterator<Item = Slot>) {
+        for slot in slots {
+            if let Some(copy) = active::copy(&from.keyspace, slot, active::context(&self.keyspace, slot)) {
+                let updates = active::merge(&self.keyspace, &SlotCopy::decode(&copy.encode()).unwrap());
+                self.apply_all(&updates.unwrap());
+            }
+        }
+    }
+
+    /// The slots that were ever written.
+    pub fn slots(&self) -> BTreeSet<Slot> {
+        self.stream.iter().filter_map(|(_, update)| Update::slot(update)).collect()
+    }
+
+    /// Removes what has expired, and the records of removals from before a time.
+    pub fn tidy(&mut self, before_ms: u64) {
+        let slots = SlotSet::all();
+        self.with(false, |site, ctx| {
+            while !site.expire(ctx, &slots, before_ms, 1000).round {}
+            site.sweep_resets(ctx, &slots, before_ms, usize::MAX);
+            site.sweep_expiries(ctx, &slots, usize::MAX);
+        });
+    }
+
+    /// A replica that has so many updates of this site's stream, and now leads.
+    pub fn successor(&mut self, updates: usize) -> Self {
+        let mut next = Self { now: self.now, ..Self::new(0, self.random.u64(..)) };
+        next.writer.primary.clone_from(&self.writer.primary);
+        self.stream[..updates].iter().for_each(|(key, update)| next.apply(key, update));
+        next
+    }
+
+    /// Restarts from a snapshot.
+    pub fn restart(&mut self) {
+        let mut writer = RdbWriter::begin_for(&Aux::default(), &self.keyspace);
+        for db in 0..self.keyspace.stored_databases() {
+            for slot in self.slots() {
+                self.keyspace.slot_entries(db, slot).for_each(|entry| writer.entry(db, &entry));
+            }
+        }
+        writer.finish();
+        let mut finisher = Finisher::new(Format::default());
+        let bytes = [finisher.finish(writer.take(), false), finisher.end()].concat();
+        self.keyspace = rdb::load(bytes.as_slice(), Keyspace::new(DATABASES)).unwrap().keyspace;
+    }
+
+    pub fn contents(&self) -> Contents {
+        contents(&self.keyspace)
+    }
+
+    /// The contexts and the atoms. Payloads are left out, since equal values may differ in them.
+    pub fn atoms(&self) -> BTreeSet<String> {
+        let copies = self
+            .slots()
+            .into_iter()
+            .filter_map(|slot| active::copy(&self.keyspace, slot, Context::default()));
+        let lines = copies.flat_map(|copy| {
+            let atoms = copy.missing.into_iter().map(|one| match one.atom.is_dump() {
+                true => format!("{} {:?} {:?}", one.db, one.key, one.atom.dot),
+                false => format!("{one:?}"),
+            });
+            atoms.chain([format!("{} {:?}", copy.slot, copy.context)])
+        });
+        lines.collect()
+    }
+
+    #[track_caller]
+    pub fn assert_same(&self, other: &Self, what: &str) {
+        let (own, theirs) = (self.contents(), other.contents());
+        if let Some(key) = own.keys().chain(theirs.keys()).find(|key| own.get(key) != theirs.get(key)) {
+            panic!("{what}: {} is {:?} and {:?}", key.1.escape_ascii(), own.get(key), theirs.get(key));
+        }
+        let (own, theirs) = (self.atoms(), other.atoms());
+        assert!(
+            own == theirs,
+            "{what}: atoms differ: {:?}",
+            own.symmetric_difference(&theirs).collect::<Vec<_>>()
+        );
+    }
+}
+
+/// Two different sites of a list.
+pub fn pair(sites: &mut [Site], to: usize, from: usize) -> (&mut Site, &Site) {
+    let [to, from] = sites.get_disjoint_mut([to, from]).unwrap();
+    (to, from)
+}
+
+/// Lets all sites have all writes: by their streams, or `by_copies` alone.
+pub fn heal(sites: &mut [Site], by_copies: bool) {
+    let count = sites.len();
+    for (to, from) in (1..count).map(|other| (0, other)).chain((1..count).map(|other| (other, 0))) {
+        let (to, from) = pair(sites, to, from);
+        let behind = if by_copies { from.slots() } else { to.receive(&from.stream) };
+        to.merge(from, behind);
+    }
+    sites.windows(2).for_each(|both| both[0].assert_same(&both[1], "after healing"));
+}
