@@ -88,14 +88,14 @@ fn written<'a>(db: usize, (keys, details): (KeySpec, &Details), args: Args<'a>) 
         }
         _ => None,
     };
-    let mut names = SmallVec::new();
+    let mut names = SmallVec::<[Name<'a>; 2]>::new();
     for (index, access) in details.keys(keys, args).filter(|(_, access)| access.changes()) {
         // COPY writes to the other database, and MOVE to both.
         let own = Some(db).filter(|_| other.is_none() || !access.flags.contains(KeyFlags::OW));
         names.extend(own.into_iter().chain(other).map(|db| Name { db, key: args.at(index) }));
     }
     if names.len() > 1 {
-        names.sort_unstable_by_key(|name: &Name<'_>| (name.db, name.key));
+        names.sort_unstable_by_key(|name| (name.db, name.key));
         names.dedup_by_key(|name| (name.db, name.key));
     }
     names

@@ -126,10 +126,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
 /// The subcommands of `KV SITE` that have no answer.
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
-        (b"merge", 7) => {
-            let copies = zstd::stream::decode_all(args.at(6)).map_err(|_| kv_crdt::Malformed)?;
-            server.merge_copies(args.text(5)?, &copies)?;
-        }
+        (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,
         (b"heard", 7) => server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?,
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,

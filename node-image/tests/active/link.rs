@@ -78,7 +78,8 @@ impl Master<'_> {
             let wanted: Vec<u8> =
                 self.ask("KV SITE WANTED", &[term, &serde_json::to_vec(&behind).unwrap()]).unwrap();
             let (covered, copies): (String, Vec<u8>) = from.ask("SITESYNC COPY", &[site, &wanted]).unwrap();
-            self.ask::<()>("KV SITE MERGE", &[term, &copies]).unwrap();
+            self.ask::<()>("KV SITE MERGE", &[term, &zstd::stream::decode_all(copies.as_slice()).unwrap()])
+                .unwrap();
             behind = behind.without(&serde_json::from_str(&covered).unwrap());
         }
         count
