@@ -215,7 +215,7 @@ records! {
     Change<'a> { place removes adds }
     Clear { seen spared }
     Edit<'a> { base commands }
-    Span { after last }
+    Span { after last needs }
     Delta<'a> { slot span db clear changes edit }
     Missing<'a> { db key place atom }
     SlotCopy<'a> { slot base context live missing }

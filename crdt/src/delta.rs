@@ -89,12 +89,15 @@ pub struct Edit<'a> {
 }
 
 /// The dots that a write adds to the context of its slot. It has one at least, also if it only removes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// [`Context::span`] makes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The time of the origin's previous dot in the slot; 0 if there is none.
     pub after: u64,
     /// The last dot of the write.
     pub last: Dot,
+    /// What the origin has seen of other origins in the slot since its previous dot.
+    pub needs: Context,
 }
 
 /// A change of one key: first the `clear`, then the `changes` in order.
@@ -129,12 +132,10 @@ impl Delta<'_> {
     /// What to do with this write in a slot with this context. An [`Edit`] has a further condition.
     #[must_use]
     pub fn admit(&self, context: &Context) -> Admission {
-        let Some(Span { after, last }) = self.span.filter(|span| !context.covers(span.last)) else {
+        let Some(span) = self.span.as_ref().filter(|span| !context.covers(span.last)) else {
             return Admission::Known;
         };
-        let is_next = context.time_of(last.origin) == after
-            && self.clear.as_ref().is_none_or(|clear| context.covers_all(&clear.seen))
-            && self.changes.iter().flat_map(|change| &change.removes).all(|dot| context.covers(*dot));
+        let is_next = context.time_of(span.last.origin) == span.after && context.covers_all(&span.needs);
         if is_next { Admission::Apply } else { Admission::Behind }
     }
 }

@@ -2,8 +2,10 @@
 
 use smallvec::SmallVec;
 
+use crate::Span;
+
 /// Who writes: one master, for as long as it leads. It draws the number at random. A successor may lack its last writes, and so must not
-/// go on under its name.
+/// go on under its name. Nor may the master itself, if a slot comes back to it that may have lost its writes elsewhere.
 pub type Origin = u32;
 
 /// A hybrid time is the Unix milliseconds, followed by a counter of this many bits.
@@ -66,20 +68,32 @@ impl Clock {
 }
 
 /// A version vector: for each origin, all its dots up to a time.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Context(SmallVec<[Dot; 2]>);
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    last: SmallVec<[Dot; 2]>,
+    /// No dot that was added since the last [`Context::span`] is earlier than this.
+    new_from: u64,
+}
+
+impl PartialEq for Context {
+    fn eq(&self, other: &Self) -> bool {
+        self.last == other.last
+    }
+}
+
+impl Eq for Context {}
 
 impl Context {
     /// The time up to which it has the dots of an origin; 0 if it has none.
     #[inline]
     #[must_use]
     pub fn time_of(&self, origin: Origin) -> u64 {
-        self.find(origin).ok().and_then(|index| self.0.get(index)).map_or(0, |dot| dot.time)
+        self.find(origin).ok().and_then(|index| self.last.get(index)).map_or(0, |dot| dot.time)
     }
 
     #[inline]
     fn find(&self, origin: Origin) -> Result<usize, usize> {
-        self.0.binary_search_by_key(&origin, |dot| dot.origin)
+        self.last.binary_search_by_key(&origin, |dot| dot.origin)
     }
 
     /// Whether it has this dot.
@@ -92,44 +106,59 @@ impl Context {
     /// Whether it has all dots of another context.
     #[must_use]
     pub fn covers_all(&self, other: &Self) -> bool {
-        other.0.iter().all(|dot| self.covers(*dot))
+        other.last.iter().all(|dot| self.covers(*dot))
     }
 
     /// Adds a dot, and all earlier ones of its origin.
     #[inline]
     pub fn add(&mut self, dot: Dot) {
         match self.find(dot.origin) {
-            Ok(index) => {
-                self.0.get_mut(index).into_iter().for_each(|last| last.time = last.time.max(dot.time))
-            }
+            Ok(index) => match self.last.get_mut(index) {
+                Some(last) if last.time < dot.time => *last = dot,
+                _ => return,
+            },
             Err(index) => {
-                self.0.reserve_exact(1);
-                self.0.insert(index, dot);
+                self.last.reserve_exact(1);
+                self.last.insert(index, dot);
             }
         }
+        self.new_from = self.new_from.min(dot.time);
+    }
+
+    /// Adds the last dot of an own write, and returns what another site must have to apply that write.
+    #[inline]
+    pub fn span(&mut self, last: Dot) -> Span {
+        let after = self.time_of(last.origin);
+        // The origin's previous write has named the rest.
+        let from = if after == 0 { 0 } else { self.new_from };
+        let needs = self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from);
+        let needs = needs.copied().collect();
+        self.add(last);
+        self.new_from = u64::MAX;
+        Span { after, last, needs }
     }
 
     /// Adds all dots of another context.
     pub fn join(&mut self, other: &Self) {
-        other.0.iter().for_each(|dot| self.add(*dot));
+        other.last.iter().for_each(|dot| self.add(*dot));
     }
 
     /// The last dot of each origin, in the order of the origins.
     #[must_use]
     pub fn last_dots(&self) -> &[Dot] {
-        &self.0
+        &self.last
     }
 
     /// The latest time of all; 0 if it is empty.
     #[must_use]
     pub fn latest(&self) -> u64 {
-        self.0.iter().map(|dot| dot.time).max().unwrap_or(0)
+        self.last.iter().map(|dot| dot.time).max().unwrap_or(0)
     }
 
     /// Whether it has no dot.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.last.is_empty()
     }
 }
 

@@ -214,10 +214,10 @@ impl<'a> Register<'a> {
     /// The change by which `origin` removes all that is here. `next` makes its dots.
     ///
     /// Other origins may go on with their runs before they hear of this, so each of those gets a [`Reset`]. It replaces the earlier ones
-    /// for that origin.
+    /// for that origin. The own run ends here, and needs none.
     pub fn remove<'c>(&self, place: Place<'c>, origin: Origin, mut next: impl FnMut() -> Dot) -> Change<'c> {
         let mut change = Change { place, removes: SmallVec::new(), adds: SmallVec::new() };
-        for atom in self.0.iter().filter(|atom| atom.reset().is_none()) {
+        for atom in self.0.iter().filter(|atom| atom.reset().is_none_or(|reset| reset.of.origin == origin)) {
             change.removes.push(atom.dot);
             if let Some(&Count { run, total, .. }) = atom.count().filter(|_| atom.dot.origin != origin) {
                 let is_earlier =
@@ -265,16 +265,19 @@ impl<'a> Register<'a> {
         })
     }
 
-    /// The records of removals from before this Unix time that no run here needs.
+    /// The records of removals that `origin` may remove: those whose run has no atom here, and either was its own, or was removed
+    /// before this Unix time.
     ///
-    /// To remove them changes no counter if all sites have all writes up to that time. Otherwise a run that went on counts in full again.
-    pub fn spent_resets(&self, before_ms: u64) -> impl Iterator<Item = Dot> {
+    /// Only the origin of a run knows that it has ended. If another one forgets, a run that went on unheard counts in full again.
+    pub fn spent_resets(&self, origin: Origin, before_ms: u64) -> impl Iterator<Item = Dot> {
         let is_needed = |reset: &Reset| {
             let of_origin = self.0.iter().filter(|atom| atom.dot.origin == reset.of.origin);
             of_origin.filter_map(Atom::count).any(|count| count.run == reset.run)
         };
-        let spent = self.0.iter().filter(move |atom| atom.reset().is_some_and(|reset| !is_needed(reset)));
-        spent.map(|atom| atom.dot).filter(move |dot| dot.unix_ms() < before_ms)
+        self.0.iter().filter_map(move |atom| {
+            let reset = atom.reset().filter(|reset| !is_needed(reset))?;
+            (reset.of.origin == origin || atom.dot.unix_ms() < before_ms).then_some(atom.dot)
+        })
     }
 }
 
