@@ -1,0 +1,232 @@
+//! What a site must show, from the clients' writes that it has. The oracle knows no atoms, contexts or runs: it keeps every write for
+//! ever, with the earlier ones that it has replaced, and adds up single increments. Of the rules it only takes the dot of each write.
+
+use std::ops::RangeInclusive;
+
+use kv_crdt::{Dot, Kind};
+
+use super::{Command, ELEMENTS, KEYS, Key, View};
+
+/// Some writes of one slot, a bit for each.
+pub type Writes = u128;
+
+fn each(mut writes: Writes) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let next = (writes != 0).then(|| writes.trailing_zeros() as usize);
+        writes &= writes.wrapping_sub(1);
+        next
+    })
+}
+
+#[derive(Debug)]
+enum Effect {
+    Value { text: String, is_list: bool, expire_at: u64 },
+    Increment(i64),
+    Expiry(u64),
+    Removal,
+}
+
+#[derive(Debug)]
+struct Write {
+    key: Key,
+    place: (Kind, usize),
+    effect: Effect,
+    dot: Dot,
+    /// What its site had, and what of that it has ended.
+    past: Writes,
+    ends: Writes,
+}
+
+#[derive(Debug)]
+pub enum Expected<'a> {
+    Text(&'a str),
+    /// One number, unless a removal was forgotten beyond its bound.
+    Sum(RangeInclusive<i64>),
+}
+
+/// All writes that were ever made in a slot.
+#[derive(Debug, Default)]
+pub struct Oracle {
+    writes: Vec<Write>,
+    of_key: [Writes; KEYS.len()],
+    /// The increments whose removal was older than the bound when a site forgot records.
+    beyond_bound: Writes,
+}
+
+impl Oracle {
+    /// How many more writes it can take.
+    pub fn room(&self) -> usize {
+        Writes::BITS as usize - self.writes.len()
+    }
+
+    fn those(&self, among: Writes, is_wanted: impl Fn(&Write) -> bool) -> Writes {
+        each(among).filter(|at| is_wanted(&self.writes[*at])).fold(0, |writes, at| writes | 1 << at)
+    }
+
+    fn all(&self, writes: Writes) -> impl Iterator<Item = &Write> {
+        each(writes).map(|at| &self.writes[at])
+    }
+
+    /// The writes to a key that still count at a site that `has` these.
+    fn live(&self, has: Writes, key: Key) -> Writes {
+        let all = has & self.of_key[key];
+        let ended = self.all(all).fold(0, |ended, write| ended | write.ends);
+        self.those(all & !ended, |write| !matches!(write.effect, Effect::Removal))
+    }
+
+    fn winner(&self, live: Writes, place: (Kind, usize)) -> Option<&Write> {
+        let values =
+            self.all(live).filter(|it| it.place == place && matches!(it.effect, Effect::Value { .. }));
+        values.max_by_key(|write| (matches!(write.effect, Effect::Value { is_list: true, .. }), write.dot))
+    }
+
+    fn value(&self, has: Writes, live: Writes, place: (Kind, usize)) -> Option<Expected<'_>> {
+        let text = self.winner(live, place).and_then(|write| match &write.effect {
+            Effect::Value { text, .. } => Some(text.as_str()),
+            _ => None,
+        });
+        let increments = |among| {
+            self.all(among).filter_map(|write| match write.effect {
+                Effect::Increment(by) if write.place == place => Some((write, by)),
+                _ => None,
+            })
+        };
+        let sum = increments(live).map(|(_, by)| by).reduce(|sum, by| sum + by);
+        let Some(sum) = sum.and_then(|sum| Some(text.unwrap_or("0").parse::<i64>().ok()? + sum)) else {
+            return text.map(Expected::Text);
+        };
+        let (mut least, mut most) = (sum, sum);
+        for (old, by) in increments(has & self.beyond_bound & !live) {
+            if increments(live).any(|(new, _)| (new.key, new.dot.origin) == (old.key, old.dot.origin)) {
+                (least, most) = (least + by.min(0), most + by.max(0));
+            }
+        }
+        Some(Expected::Sum(least..=most))
+    }
+
+    pub fn view(&self, has: Writes, key: Key) -> Option<View<Expected<'_>>> {
+        let live = self.live(has, key);
+        let order = [Kind::Whole, Kind::Hash, Kind::Set, Kind::SortedSet];
+        let kind = order.into_iter().find(|kind| self.all(live).any(|write| write.place.0 == *kind))?;
+        let whole = self.winner(live, (Kind::Whole, 0));
+        let expiries = self.all(live).filter(|write| write.place.0 == Kind::Expiry);
+        let expire_at = match expiries.chain(whole).max_by_key(|write| write.dot).map(|write| &write.effect) {
+            Some(Effect::Value { expire_at, .. } | Effect::Expiry(expire_at)) => *expire_at,
+            _ => 0,
+        };
+        let is_list = whole.is_some_and(|write| matches!(write.effect, Effect::Value { is_list: true, .. }));
+        let values = std::array::from_fn(|element| self.value(has, live, (kind, element)));
+        Some(View { kind, is_list, expire_at, values })
+    }
+
+    fn unexpired(&self, has: Writes, key: Key, now: u64) -> Option<View<Expected<'_>>> {
+        self.view(has, key).filter(|view| view.expire_at == 0 || view.expire_at >= now)
+    }
+
+    /// Whether a command succeeds, and writes.
+    pub fn has_effect(&self, has: Writes, key: Key, command: &Command, now: u64) -> bool {
+        let Some(view) = self.unexpired(has, key, now) else {
+            return match command {
+                Command::Delete => self.view(has, key).is_some(),
+                Command::Remove(..) | Command::Expire(_) => false,
+                _ => true,
+            };
+        };
+        match *command {
+            Command::Set(..) | Command::Delete => true,
+            Command::Push(_) => view.is_list,
+            Command::Put(kind, ..) => view.kind == kind,
+            Command::Remove(kind, element) => view.kind == kind && view.values[element].is_some(),
+            Command::Increment(kind, element, _) => {
+                view.kind == kind
+                    && !matches!(view.values[element], Some(Expected::Text(text)) if text.parse::<i64>().is_err())
+            }
+            Command::Expire(time) => time != 0 || view.expire_at != 0,
+        }
+    }
+
+    /// Whether nothing of a key is left that a client could see.
+    pub fn is_over(&self, has: Writes, key: Key, now: u64) -> bool {
+        self.unexpired(has, key, now).is_none()
+    }
+
+    /// Takes note of a command that [has an effect](Self::has_effect), and returns it.
+    pub fn write(&mut self, has: Writes, key: Key, command: &Command, now: u64, dot: Dot) -> Writes {
+        assert!(self.all(has).all(|seen| seen.dot < dot), "a write is not later than one that it knew of");
+        let (live, view) = (self.live(has, key), self.unexpired(has, key, now));
+        let shown = view.as_ref().map(|view| view.kind);
+        let hidden =
+            self.those(live, |it| shown.is_none_or(|kind| ![kind, Kind::Expiry].contains(&it.place.0)));
+        let at = |place| hidden | self.those(live, |write| write.place == place);
+        let value = |text: &str, is_list, expire_at| Effect::Value { text: text.into(), is_list, expire_at };
+        let (whole, expiry) = ((Kind::Whole, 0), (Kind::Expiry, 0));
+        let (place, effect, ends) = match (command, &view) {
+            (Command::Set(text, expire_at), _) => (whole, value(text, false, *expire_at), live),
+            (
+                Command::Push(item),
+                Some(View { values: [Some(Expected::Text(items)), ..], expire_at, .. }),
+            ) => (whole, value(&format!("{items}{item}"), true, *expire_at), live),
+            (Command::Push(item), _) => (whole, value(item, true, 0), live),
+            (&Command::Put(kind, name, ref text), _) => {
+                ((kind, name), value(text, false, 0), at((kind, name)))
+            }
+            (&Command::Remove(kind, name), Some(view)) if view.values.iter().flatten().count() > 1 => {
+                ((kind, name), Effect::Removal, at((kind, name)))
+            }
+            (Command::Remove(..) | Command::Delete, _) => (whole, Effect::Removal, live),
+            (&Command::Increment(kind, name, by), _) => ((kind, name), Effect::Increment(by), hidden),
+            (&Command::Expire(time), _) => (expiry, Effect::Expiry(time), at(expiry)),
+        };
+        let bit = 1 << self.writes.len();
+        self.writes.push(Write { key, place, effect, dot, past: has, ends });
+        self.of_key[key] |= bit;
+        bit
+    }
+
+    /// All that the sites of these writes had when they made them.
+    pub fn past(&self, writes: Writes) -> Writes {
+        self.all(writes).fold(0, |past, write| past | write.past)
+    }
+
+    /// A site has forgotten the removals from before this time, though others may not have them.
+    pub fn pass_bound(&mut self, has: Writes, key: Key, before_ms: u64) {
+        let old = self.all(has & self.of_key[key]).filter(|write| write.dot.unix_ms() < before_ms);
+        self.beyond_bound |= old.fold(0, |ended, write| ended | write.ends);
+    }
+
+    /// Fails unless a site with these writes shows what it should.
+    pub fn check(&self, has: Writes, key: Key, shown: Option<&View>) {
+        let expected = self.view(has, key);
+        let fault = match (&expected, shown) {
+            (None, None) => None,
+            (None, Some(_)) => Some("a key is back from the dead"),
+            (Some(_), None) => Some("a key is lost"),
+            (Some(expected), Some(shown)) => difference(expected, shown),
+        };
+        if let Some(fault) = fault {
+            let texts =
+                shown.map(|it| it.values.each_ref().map(|it| it.as_deref().map(String::from_utf8_lossy)));
+            panic!("{fault}\nkey {key} should be {expected:?}\nand is {shown:?}: {texts:?}");
+        }
+    }
+}
+
+fn difference(expected: &View<Expected<'_>>, shown: &View) -> Option<&'static str> {
+    if (expected.kind, expected.is_list) != (shown.kind, shown.is_list) {
+        return Some("a key has the wrong type");
+    }
+    let of_element = |element: usize| match (&expected.values[element], &shown.values[element]) {
+        (None, None) => None,
+        (None, Some(_)) => Some("an element is back from the dead"),
+        (Some(_), None) => Some("an element is lost"),
+        (Some(Expected::Text(text)), Some(bytes)) => {
+            (text.as_bytes() != bytes).then_some("the wrong write wins")
+        }
+        (Some(Expected::Sum(range)), Some(bytes)) => {
+            let sum = str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
+            (!sum.is_some_and(|sum| range.contains(&sum))).then_some("a counter is wrong")
+        }
+    };
+    let expiry = (expected.expire_at != shown.expire_at).then_some("a key has the wrong time to live");
+    (0..ELEMENTS.len()).find_map(of_element).or(expiry)
+}
