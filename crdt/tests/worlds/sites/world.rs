@@ -303,7 +303,9 @@ impl<M: Master> World<M> {
         for slot in SLOTS {
             let mut first = None;
             for site in self.members() {
-                assert!(has(self, site, slot) == held[usize::from(slot)], "a write that a site held is lost");
+                // It may get more: the former owner of a slot can have writes in its stream that the present one has lost.
+                let missing = held[usize::from(slot)] & !has(self, site, slot);
+                assert!(missing == 0, "a write that a site held is lost");
                 let master = &self.sites[site].shards[self.owner(site, slot)].master;
                 let state = (master.context(slot), master.atoms(slot));
                 match &first {
