@@ -33,7 +33,7 @@ impl<M: Master> World<M> {
             }
             2 => {
                 let slot = SLOTS[self.random.usize(..SLOTS.len())];
-                self.move_slot(site, slot, shard);
+                self.move_slot(site, slot);
             }
             3 => self.links.iter_mut().filter(|link| link.site == site).for_each(|link| link.kill()),
             4 => {
@@ -93,8 +93,10 @@ impl<M: Master> World<M> {
         self.record(site, shard, Entry { slot, updates: None, write: 0, has: 0 });
     }
 
-    fn move_slot(&mut self, site: usize, slot: Slot, to: usize) {
-        let (from, now) = (self.owner(site, slot), self.now(site, to));
+    fn move_slot(&mut self, site: usize, slot: Slot) {
+        let from = self.owner(site, slot);
+        let to = (from + 1) % self.sites[site].shards.len();
+        let now = self.now(site, to);
         if from == to {
             return;
         }

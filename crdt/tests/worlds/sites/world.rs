@@ -125,7 +125,7 @@ impl<M: Master> World<M> {
             keys: random.usize(1..=KEYS.len()),
             kinds,
             commands: [vec![0, 3], some(&mut random, &[0, 0, 1, 1, 2, 3, 4, 5])].concat(),
-            faults: some(&mut random, &[0, 0, 1, 1, 2, 3, 4, 5]),
+            faults: some(&mut random, &[0, 0, 1, 1, 2, 2, 3, 4, 5]),
             most_skew: [0, 20, HOUR, HOUR, 2 * BOUND][random.usize(..5)].cast_signed(),
             passes_bound: random.u8(..5) == 0,
         };
