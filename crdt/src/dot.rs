@@ -71,7 +71,7 @@ impl Clock {
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     last: SmallVec<[Dot; 2]>,
-    /// No dot that was added since the last [`Context::span`] is earlier than this.
+    /// No dot that was added since the last [own one](Context::add_own) is earlier than this.
     new_from: u64,
 }
 
@@ -125,17 +125,22 @@ impl Context {
         self.new_from = self.new_from.min(dot.time);
     }
 
-    /// Adds the last dot of an own write, and returns what another site must have to apply that write.
+    /// Adds the last dot of an own write. The next [`Context::span`] leaves out what that write has named.
     #[inline]
-    pub fn span(&mut self, last: Dot) -> Span {
+    pub fn add_own(&mut self, last: Dot) {
+        self.add(last);
+        self.new_from = u64::MAX;
+    }
+
+    /// What another site must have to apply the own write that ends with this dot, which is yet to be added.
+    #[inline]
+    #[must_use]
+    pub fn span(&self, last: Dot) -> Span {
         let after = self.time_of(last.origin);
         // The origin's previous write has named the rest.
         let from = if after == 0 { 0 } else { self.new_from };
         let needs = self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from);
-        let needs = needs.copied().collect();
-        self.add(last);
-        self.new_from = u64::MAX;
-        Span { after, last, needs }
+        Span { after, last, needs: needs.copied().collect() }
     }
 
     /// Adds all dots of another context.

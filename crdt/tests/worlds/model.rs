@@ -114,6 +114,7 @@ impl Model {
             delta.span = Some(self.contexts[usize::from(delta.slot)].span(last));
             let update = Update::Delta(delta).encode();
             self.apply(key, &update, now);
+            self.contexts[usize::from(slot_of(key))].add_own(last);
             out.push((key, update));
         }
     }

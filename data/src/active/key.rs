@@ -90,7 +90,7 @@ impl<'k> Key<'k> {
         if self.header.kinds().count() > clashes {
             self.note_conflict(keyspace, None, true, kind != before);
         }
-        if let Some(span) = delta.span {
+        if let Some(span) = &delta.span {
             keyspace.active_mut().add_dot(self.slot, span.last);
         }
     }

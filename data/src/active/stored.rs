@@ -129,8 +129,8 @@ impl Header {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
-        self.whole.write(&mut out);
-        self.expiry.write(&mut out);
+        Wire::write(&self.whole, &mut out);
+        Wire::write(&self.expiry, &mut out);
         self.seen.write(&mut out);
         self.elements.iter().chain([&self.counters]).for_each(|count| count.write(&mut out));
         out

@@ -2,7 +2,7 @@
 //! sites stay equal whenever it happens.
 
 use kv_core::slot::{Slot, SlotSet};
-use kv_crdt::{Change, Kind, Place, Register};
+use kv_crdt::{Atom, Change, Kind, Place, Register};
 use smallvec::SmallVec;
 
 use super::Site;
@@ -84,8 +84,10 @@ impl Site {
         before_ms: u64,
         budget: usize,
     ) -> usize {
+        let origin = super::origin(ctx.keyspace);
         let is_old = |_: Name<'_>, resets: &Register<'_>| {
-            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms)
+            let is_own = |atom: &Atom<'_>| atom.reset().is_some_and(|reset| Some(reset.of.origin) == origin);
+            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms || is_own(atom))
         };
         let found = self.resets.find(ctx.keyspace, Layer::Resets, slots, budget, is_old);
         found
@@ -110,7 +112,8 @@ impl Site {
         } else {
             name.element(ctx.keyspace, &place)
         };
-        let removes: SmallVec<_> = register.spent_resets(before_ms).collect();
+        let origin = *ctx.keyspace.active_mut().origin.get_or_insert_with(|| ctx.random.u32(..));
+        let removes: SmallVec<_> = register.spent_resets(origin, before_ms).collect();
         let count = removes.len();
         if count > 0 {
             key.is_done = true;

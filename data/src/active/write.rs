@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use kv_crdt::{
-    Amount, Change, Clear, Clock, Content, Delta, Dot, Edit, Kind, Origin, Place, Register, Span, Update,
+    Amount, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register, Update,
     Wire,
 };
 use smallvec::SmallVec;
@@ -88,14 +88,14 @@ fn written<'a>(db: usize, (keys, details): (KeySpec, &Details), args: Args<'a>) 
         }
         _ => None,
     };
-    let mut names = SmallVec::new();
+    let mut names = SmallVec::<[Name<'a>; 2]>::new();
     for (index, access) in details.keys(keys, args).filter(|(_, access)| access.changes()) {
         // COPY writes to the other database, and MOVE to both.
         let own = Some(db).filter(|_| other.is_none() || !access.flags.contains(KeyFlags::OW));
         names.extend(own.into_iter().chain(other).map(|db| Name { db, key: args.at(index) }));
     }
     if names.len() > 1 {
-        names.sort_unstable_by_key(|name: &Name<'_>| (name.db, name.key));
+        names.sort_unstable_by_key(|name| (name.db, name.key));
         names.dedup_by_key(|name| (name.db, name.key));
     }
     names
@@ -277,7 +277,6 @@ impl Site {
     ) {
         let active = ctx.keyspace.active_mut();
         let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
-        let after = active.context(key.slot).map_or(0, |context| context.time_of(origin));
         let mut dots = Dots { clock: active.clock, origin, now: ctx.now, last: None };
         let (slot, db) = (key.slot, key.name.db);
         let mut delta = Delta { slot, span: None, db, clear: None, changes: SmallVec::new(), edit: None };
@@ -285,7 +284,9 @@ impl Site {
         if delta.clear.is_none() && delta.changes.is_empty() {
             return;
         }
-        delta.span = Some(Span { after, last: dots.last.unwrap_or_else(|| dots.next()) });
+        let last = dots.last.unwrap_or_else(|| dots.next());
+        let context = ctx.keyspace.active().and_then(|active| active.context(slot));
+        delta.span = Some(context.map_or_else(|| Context::default().span(last), |it| it.span(last)));
         let bytes = self.written.push(key.name.key, |out| delta.write_update(out));
         drop(delta);
         if let Ok(Update::Delta(delta)) = Update::decode(bytes) {

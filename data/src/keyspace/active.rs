@@ -71,7 +71,8 @@ impl Active {
     #[inline]
     pub(crate) fn add_dot(&mut self, slot: Slot, dot: Dot) {
         self.clock.observe(dot.time);
-        self.change_context(slot, |context| context.add(dot));
+        let is_own = self.origin == Some(dot.origin);
+        self.change_context(slot, |context| if is_own { context.add_own(dot) } else { context.add(dot) });
     }
 
     /// Replaces a context. A slot may come back from another shard without writes of this node, which then needs a new origin.
