@@ -190,6 +190,7 @@ impl Stats {
             discarded_bytes: 0,
             stream_refused: 0,
             moved_slots: 0,
+            merged_slots: 0,
             moved_bytes: 0,
             stream_left_out: 0,
             last_link_error: String::new(),
