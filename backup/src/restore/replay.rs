@@ -10,8 +10,8 @@ use kv_core::backup::catalog::Cut;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SLOT_COUNT;
 use kv_data::command::{Args, COMMANDS, CommandSpec, Ctx, DataHandler, Effects, Settings};
-use kv_data::keyspace::{At, EntryRef, ExpiryMode, Keyspace};
-use kv_data::rdb::{self, Content, RdbErrorKind};
+use kv_data::keyspace::{EntryRef, ExpiryMode, Keyspace};
+use kv_data::rdb::{self, Loaded, RdbErrorKind};
 use kv_data::resp::{Protocol, Reply};
 
 use super::files::Files;
@@ -87,23 +87,16 @@ impl Shard {
         let mut keyspace = Keyspace::new(self.cut.snapshot.databases).grouped_by(&self.groups);
         keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let (mut passed, mut failure) = (0, None);
-        let aux = rdb::read(snapshot, |item| {
-            let db = usize::try_from(item.db).ok().filter(|db| *db < keyspace.databases());
-            let at = At { db: db.ok_or(RdbErrorKind::Database(item.db))?, now: self.time_ms };
-            if named.contains(item.key) {
-                match item.content {
-                    Content::Text(text) => keyspace.load_str(at, item.key, text, item.expire_at, None),
-                    Content::Collection(value) => keyspace.load(at, item.key, value, item.expire_at, None),
-                }
-                return Ok(());
-            }
+        let is_named = |key: &[u8]| named.contains(key);
+        let loaded = rdb::load_some(snapshot, keyspace, is_named, |item| {
+            let db = usize::try_from(item.db).map_err(|_| RdbErrorKind::Database(item.db))?;
             passed += 1;
-            failure = self.add(at.db, &item.entry(), files).err();
+            failure = self.add(db, &item.entry(), files).err();
             failure.as_ref().map_or(Ok(()), |_| Err(RdbErrorKind::Corrupt("it cannot be written")))
         });
         failure.map_or(Ok(()), Err)?;
-        let mut libraries = Libraries::of(aux.map_err(|error| Error::damaged(&self.url, error))?.functions);
-        keyspace.forget();
+        let Loaded { mut keyspace, aux } = loaded.map_err(|error| Error::damaged(&self.url, error))?;
+        let mut libraries = Libraries::of(aux.functions);
         self.apply_stream(&commands, &mut keyspace, &mut libraries)?;
         let (found, expected) = (passed + keyspace.total() as u64, self.cut.keys);
         if found != expected {

@@ -54,6 +54,29 @@ pub fn load_after(
     keyspace: Keyspace,
     prepare: impl FnOnce(&Aux) -> io::Result<()>,
 ) -> Result<Loaded, RdbError> {
+    load_with(input, keyspace, prepare, |_| true, |_| Ok(()))
+}
+
+/// Like [`load`], but only the keys that are wanted. The others are passed on as clients see them.
+///
+/// # Errors
+/// As with [`load`], and if `pass` fails.
+pub fn load_some(
+    input: impl BufRead,
+    keyspace: Keyspace,
+    is_wanted: impl Fn(&[u8]) -> bool,
+    pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<Loaded, RdbError> {
+    load_with(input, keyspace, |_| Ok(()), is_wanted, pass)
+}
+
+fn load_with(
+    input: impl BufRead,
+    keyspace: Keyspace,
+    prepare: impl FnOnce(&Aux) -> io::Result<()>,
+    is_wanted: impl Fn(&[u8]) -> bool,
+    mut pass: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<Loaded, RdbError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let (at, began) = (At { db: 0, now }, Instant::now());
@@ -71,6 +94,11 @@ pub fn load_after(
             }
             value.into_iter().for_each(|value| loader.keyspace.part_if_outgrown(value));
             loader.make_room()
+        }
+        Found::Item(item) if !is_wanted(item.key) => {
+            loader.begin_key(item.db)?;
+            loader.dot = None;
+            if loader.at.db < loader.keyspace.databases() { pass(item) } else { Ok(()) }
         }
         Found::Item(item) => {
             prepare.take().map_or(Ok(()), |prepare| prepare(item.aux)).map_err(RdbErrorKind::Io)?;

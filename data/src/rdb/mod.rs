@@ -33,7 +33,7 @@ pub(crate) use blooms::decode_bloom;
 pub use cold::ColdValues;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
-pub use load::{Loaded, load, load_after};
+pub use load::{Loaded, load, load_after, load_some};
 pub use parted::PartedValue;
 pub use reader::{Content, Item, read};
 pub use redis_blooms::bloom_header;

@@ -6,12 +6,9 @@ use kv_core::sites::Mode;
 use serde_json::{Value, json};
 
 use super::validate::{Findings, InvalidField};
-use super::{Backup, KvClusterSpec, Restore, Sites};
-
-const POLICY: &str = "maxmemory-policy";
+use super::{KvClusterSpec, Restore, Sites};
 
 const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
-const NO_EVICTION: &str = "must be noeviction with spec.sites.mode ActiveActive";
 const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
 const FIXED_MODE: &str = "cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`";
 
@@ -24,8 +21,8 @@ fn sites(spec: &KvClusterSpec) -> Option<Sites> {
 pub(super) fn root_rules() -> impl Iterator<Item = Value> {
     let [is, was] = ["self", "oldSelf"]
         .map(|root| format!("(has({root}.spec.sites) && {root}.spec.sites.mode == 'ActiveActive')"));
-    let has_directive =
-        |root: &str, name: &str| format!("(has({root}.spec.config) && '{name}' in {root}.spec.config)");
+    let has_databases =
+        |root: &str| format!("(has({root}.spec.config) && 'databases' in {root}.spec.config)");
     let has_groups = |root: &str| format!("(has({root}.spec.keyGroups) && size({root}.spec.keyGroups) > 0)");
     let stays = |has: &dyn Fn(&str) -> String, path: &str| {
         let (now, before) = (has("self"), has("oldSelf"));
@@ -39,26 +36,13 @@ pub(super) fn root_rules() -> impl Iterator<Item = Value> {
             format!("!({is} && {was}) || self.spec.sites.self == oldSelf.spec.sites.self"),
         ),
         ("spec.keyGroups", FIXED, stays(&has_groups, "spec.keyGroups")),
-        (
-            "spec.config.databases",
-            FIXED,
-            stays(&|root| has_directive(root, "databases"), "spec.config['databases']"),
-        ),
-        ("spec.backup", EXCLUDED, format!("!{is} || !has(self.spec.backup)")),
+        ("spec.config.databases", FIXED, stays(&has_databases, "spec.config['databases']")),
         ("spec.restore", EXCLUDED, format!("!{is} || !has(self.spec.restore)")),
         ("spec.source", EXCLUDED, format!("!{is} || !has(self.spec.source)")),
         (
             "spec.storage.tiering",
             EXCLUDED,
             format!("!{is} || !has(self.spec.storage) || !has(self.spec.storage.tiering)"),
-        ),
-        (
-            "spec.config.maxmemory-policy",
-            NO_EVICTION,
-            format!(
-                "!{is} || !{} || string(self.spec.config['{POLICY}']) == 'noeviction'",
-                has_directive("self", POLICY)
-            ),
         ),
     ];
     rules.into_iter().map(|(field, why, rule)| json!({ "rule": rule, "message": format!("{field} {why}") }))
@@ -70,20 +54,20 @@ impl Findings {
             return;
         }
         for (field, is_there) in [
-            ("spec.backup", spec.added::<Backup>().is_some()),
             ("spec.restore", spec.added::<Restore>().is_some()),
             ("spec.source", spec.source.is_some()),
             ("spec.storage.tiering", spec.has_tiering()),
         ] {
             self.require(!is_there, field, || EXCLUDED.to_owned());
         }
-        let evicts = directive(spec, POLICY).is_some_and(|policy| !policy.eq_ignore_ascii_case("noeviction"));
-        self.require(!evicts, &format!("spec.config.{POLICY}"), || NO_EVICTION.to_owned());
     }
 }
 
-fn directive(spec: &KvClusterSpec, name: &str) -> Option<String> {
-    spec.config.iter().find(|(own, _)| own.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_string())
+fn databases(spec: &KvClusterSpec) -> Option<String> {
+    spec.config
+        .iter()
+        .find(|(own, _)| own.eq_ignore_ascii_case("databases"))
+        .map(|(_, value)| value.to_string())
 }
 
 /// The fields that must not change like this, since one of the specs is active-active.
@@ -97,7 +81,7 @@ pub(crate) fn active_active_refusals(old: &KvClusterSpec, new: &KvClusterSpec) -
     let changes = [
         ("spec.sites.self", was.own != is.own),
         (key_groups::FIELD, old.config.get(key_groups::FIELD) != new.config.get(key_groups::FIELD)),
-        ("spec.config.databases", directive(old, "databases") != directive(new, "databases")),
+        ("spec.config.databases", databases(old) != databases(new)),
     ];
     changes.into_iter().filter(|(_, differs)| *differs).map(|(field, _)| refusal(field, FIXED)).collect()
 }
@@ -115,13 +99,11 @@ mod tests {
 
     #[test]
     fn what_does_not_merge_is_refused() {
-        assert!(cluster(&format!("{ALONE}, config: {{maxmemory-policy: noeviction}}")).to_core().is_ok());
+        assert!(cluster(&format!("{ALONE}, config: {{maxmemory-policy: allkeys-lru}}")).to_core().is_ok());
         for (more, field) in [
-            ("backup: {store: {url: 'file:///b'}}", "spec.backup"),
             ("restore: {store: {url: 'file:///b'}, cluster: a}", "spec.restore"),
             ("source: {host: old.example}", "spec.source"),
             ("storage: {volume: {size: 1Gi}, tiering: {}}, config: {maxmemory: 1gb}", "spec.storage.tiering"),
-            ("config: {maxmemory-policy: allkeys-lru}", "spec.config.maxmemory-policy"),
         ] {
             let found = cluster(&format!("{ALONE}, {more}")).to_core().unwrap_err();
             assert!(fields(&found).contains(&field), "{found:?}");

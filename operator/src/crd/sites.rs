@@ -145,7 +145,7 @@ impl Added for Sites {
                 { "rule": "self.mode != 'Standby' || size(self.peers) == 1", "message": format!("peers {ONE_PEER}") },
                 { "rule": "self.mode == 'Standby' || !has(self.forceEpoch)", "message": format!("forceEpoch {NO_FORCE}") },
                 {
-                    "rule": "self.primary == self.self || self.peers.exists(peer, peer.name == self.primary)",
+                    "rule": "self.primary == self.self || size(self.peers) == 0 || self.peers.exists(peer, peer.name == self.primary)",
                     "message": format!("primary {KNOWN_PRIMARY}"),
                 },
             ],
@@ -156,7 +156,11 @@ impl Added for Sites {
 impl Findings {
     pub(super) fn sites(&mut self, sites: &Sites) {
         self.site_name("spec.sites.self", &sites.own);
-        let is_known =
+        // An active-active site may be created before the addresses of the others are known.
+        if sites.peers.is_empty() {
+            self.site_name("spec.sites.primary", &sites.primary);
+        }
+        let is_known = sites.peers.is_empty() ||
             sites.primary == sites.own || sites.peers.iter().any(|peer| peer.name == sites.primary);
         self.require(is_known, "spec.sites.primary", || format!("{KNOWN_PRIMARY}, not {:?}", sites.primary));
         self.require(sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)), "spec.sites.forceEpoch", || {

@@ -102,8 +102,8 @@ impl Follower {
         let head = &source.status.head;
         let known =
             self.position.iter().flat_map(|(replid, kept, applied)| [(replid, *kept), (replid, *applied)]);
-        let mut offsets = known.chain(source.kept.get(&site).map(|kept| (&head.replid, *kept)));
-        let offset = offsets
+        let offset = known
+            .chain(source.kept.get(&site).map(|kept| (&head.replid, *kept)))
             .find(|(replid, offset)| head.continues(replid, *offset))
             .map_or(head.end, |(_, offset)| offset);
         self.position = Some((head.replid.clone(), offset, offset));
@@ -141,10 +141,7 @@ impl Follower {
                     (state.status.head.confirmed, bytes.len(), offset + bytes.len() as u64);
                 applied = offset - units.waiting();
                 self.position = Some((replid.clone(), kept, applied));
-                samples.push((
-                    state.status.head.end,
-                    Reached { asked, now_ms: state.status.now_ms, heard_ms: state.heard_ms },
-                ));
+                samples.push((state.status.head.end, Reached { asked, now_ms: state.status.now_ms }));
             }
             if trail.0.elapsed() >= TRAIL {
                 kept = std::mem::replace(&mut trail, (Instant::now(), applied)).1;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use kv_core::sites::{Hindrance, check_peer};
 use kv_core::slot::SlotSet;
-use kv_crdt::protocol::{Heard, State};
+use kv_crdt::protocol::State;
 
 use crate::sites::masters::is_whole;
 
@@ -14,9 +14,8 @@ use crate::sites::masters::is_whole;
 pub(super) struct Reached {
     /// When it was asked for.
     pub asked: Instant,
-    /// Its clock, and its [`State::heard_ms`].
+    /// Its clock.
     pub now_ms: u64,
-    pub heard_ms: u64,
 }
 
 /// How far the follower of a shard is.
@@ -45,26 +44,9 @@ pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Pro
         let one = progress.reached?;
         let other = least.unwrap_or(one);
         slots = slots.union(&progress.slots);
-        least = Some(Reached {
-            asked: one.asked.min(other.asked),
-            now_ms: one.now_ms.min(other.now_ms),
-            heard_ms: one.heard_ms.min(other.heard_ms),
-        });
+        least = Some(Reached { asked: one.asked.min(other.asked), now_ms: one.now_ms.min(other.now_ms) });
     }
     least.filter(|_| slots == SlotSet::all())
-}
-
-/// What the own masters are told, from what is [`reached`] of each peer.
-pub(super) fn heard(own: &[State], peers: &BTreeMap<String, Option<Reached>>) -> Heard {
-    let sites = peers.iter().filter_map(|(name, one)| Some((name.clone(), one.as_ref()?.now_ms))).collect();
-    // The nodes may know of a new peer before this program is started with it.
-    let named = own.iter().flat_map(|master| &master.peers).chain(peers.keys());
-    let settled =
-        named.map(|name| peers.get(name).copied().flatten().map_or(0, |one| one.now_ms.min(one.heard_ms)));
-    Heard {
-        sites,
-        settled_ms: settled.chain(own.iter().map(|master| master.status.now_ms)).min().unwrap_or(0),
-    }
 }
 
 /// Fails if a master takes no part.
@@ -108,39 +90,25 @@ mod tests {
 
     fn master(site: &str, peer: &str) -> State {
         let wish = Wish { site: site.into(), primary: "eu".into(), force_epoch: 0 };
-        let status = Status {
-            uid: ClusterUid(site.into()),
-            wish,
-            slots: SlotSet::all(),
-            now_ms: 1000,
-            ..Status::default()
-        };
+        let status =
+            Status { uid: ClusterUid(site.into()), wish, slots: SlotSet::all(), ..Status::default() };
         State { status, peers: vec![peer.into()], is_active: true, term: "t".into(), ..State::default() }
     }
 
     #[test]
     fn a_site_is_heard_once_all_its_slots_are_and_until_an_own_master_changes() {
         let (own, asked) = ([master("eu", "us")], Instant::now());
-        let follower = |shard, now_ms, heard_ms| Progress {
-            reached: Some(Reached { asked, now_ms, heard_ms }),
+        let follower = |shard, now_ms| Progress {
+            reached: Some(Reached { asked, now_ms }),
             slots: even_share(shard, 2),
             terms: [(0, "t".to_owned())].into(),
             behind: 0,
         };
-        let followers = [follower(0, 70, 40), follower(1, 60, 50), Progress::default()];
+        let followers = [follower(0, 70), follower(1, 60), Progress::default()];
         let both = reached(&own, followers.iter());
-        assert_eq!(both, Some(Reached { asked, now_ms: 60, heard_ms: 40 }));
+        assert_eq!(both, Some(Reached { asked, now_ms: 60 }));
         assert_eq!(reached(&own, followers.iter().skip(1)), None);
         assert_eq!(reached(&[State { term: "u".into(), ..own[0].clone() }], followers.iter()), None);
-
-        let us = || ("us".to_owned(), both);
-        assert_eq!(heard(&own, &[us()].into()), Heard { sites: [("us".into(), 60)].into(), settled_ms: 40 });
-        assert_eq!(heard(&own, &[us(), ("ap".into(), None)].into()).settled_ms, 0);
-        assert_eq!(heard(&own, &BTreeMap::new()).settled_ms, 0, "the nodes have a peer that the link lacks");
-        assert_eq!(
-            heard(&[State { peers: Vec::new(), ..own[0].clone() }], &BTreeMap::new()).settled_ms,
-            1000
-        );
     }
 
     #[test]

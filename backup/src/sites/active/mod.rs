@@ -26,7 +26,7 @@ use kv_wire::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::judge::{Progress, Reached};
+use self::judge::Progress;
 use super::Link;
 use super::masters::{Followers, OwnMasters, PeerMasters, is_whole};
 use super::own::{OwnMaster, json};
@@ -91,12 +91,12 @@ async fn tend(
         let own: Arc<[State]> = masters.ask(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
         problems.note(Part::Sites, judge::check_active(&own).err().map(Error::from).as_ref());
-        let (mut peers, mut reached) = (BTreeMap::new(), BTreeMap::new());
+        let (mut peers, mut heard) = (BTreeMap::new(), Heard::default());
         for source in sources {
             let (name, progress) = (source.name(), lock(&source.progress));
             let now = judge::reached(&own, progress.values());
             newest.extend(now.map(|now| (name, now.asked)));
-            reached.insert(name.clone(), now);
+            heard.sites.extend(now.map(|now| (name.clone(), now.now_ms)));
             let report = PeerReport {
                 lag_ms: newest.get(name).map(|asked: &Instant| asked.elapsed().as_millis() as u64),
                 slots_to_copy: progress.values().map(|one| one.behind).sum(),
@@ -109,23 +109,18 @@ async fn tend(
             Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() });
         if told.elapsed() >= TELLING {
             told = Instant::now();
-            let failure = tell(&mut masters, &own, &reached).await.err();
+            let failure = tell(&mut masters, &own, &heard).await.err();
             problems.note(Part::Orders, failure.as_ref());
         }
         sleep(PERIODS.0).await;
     }
 }
 
-async fn tell(
-    masters: &mut OwnMasters,
-    own: &[State],
-    reached: &BTreeMap<String, Option<Reached>>,
-) -> Result<()> {
-    let heard: Heard = judge::heard(own, reached);
+async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<()> {
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
             command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);
-        command.bytes(&json(&heard));
+        command.bytes(&json(heard));
         Some(async move { master.offer(&command, 0, |_, _| Ok(())).await })
     });
     join_all(telling).await.into_iter().collect()

@@ -1,5 +1,8 @@
-//! Sites come and go, and streams are lost.
+//! Sites come and go, streams are lost, and shards change.
 
+use kv_e2e::store::Store;
+
+use super::load::{difference, read};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,6 +88,38 @@ async fn a_site_that_has_lost_its_data_gets_it_back() -> Result<()> {
         load.check(&mesh).await;
         load.write(&[EU, US], 200).await;
         load.check(&mesh).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_change_under_load_and_the_backup_restores_into_an_ordinary_cluster() -> Result<()> {
+    let store = Store::folder()?;
+    let rest = json!({"rebalance": {"stabilizationWindow": "0s"}});
+    let mut mesh = Mesh::of(&[Size { shards: 2, nodes: 1 }, ONE], &rest).await?;
+    let mut load = Load::new(&mesh).await?;
+    // So the snapshots have losing writes and counters of both sites, which later writes uncover and change.
+    mesh.cut(|_, _| true);
+    load.write(&[EU, US], 1000).await;
+    mesh.heal();
+    load.check(&mesh).await;
+    mesh.sites[EU].change(|spec| spec["backup"] = store.spec(json!({}))).await?;
+    mesh.sites[EU].local.archived().await?;
+
+    for shards in [3, 1] {
+        mesh.sites[EU].change(|spec| spec["shards"] = json!(shards)).await?;
+        load.during(&[EU, US], settled(&mesh.sites[EU].local, Size { shards, nodes: 1 })).await?;
+        load.check(&mesh).await;
+        assert!(load.failures.is_empty(), "{:?}", load.failures);
+        mesh.in_sync().await?;
+
+        let eu = &mesh.sites[EU];
+        eu.local.archived().await?;
+        let restore = json!({"restore": store.spec(json!({"cluster": "eu"}))});
+        let restored = eu.local.beside(&patient_manifest("restored", 2, 0, &restore))?;
+        restored.wait("Restored", SETTLE_WITHIN, |view| view.holds("Restored")).await?;
+        settled(&restored, Size { shards: 2, nodes: 1 }).await?;
+        assert_eq!(difference(&read(&eu.proxy).await?, &read(&restored.proxy().await?).await?), None);
     }
     Ok(())
 }

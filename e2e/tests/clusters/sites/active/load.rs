@@ -221,13 +221,13 @@ impl Load {
     }
 }
 
-fn difference(one: &Data, other: &Data) -> Option<String> {
+pub fn difference(one: &Data, other: &Data) -> Option<String> {
     let key = one.keys().chain(other.keys()).find(|key| one.get(*key) != other.get(*key))?;
     Some(format!("the sites differ in {key}: {:?} and {:?}", one.get(key), other.get(key)))
 }
 
 /// All data of a site. The elements of a list are called by their index, and a time to live is one more.
-async fn read(proxy: &str) -> RedisResult<Data> {
+pub async fn read(proxy: &str) -> RedisResult<Data> {
     let mut line = connect(proxy).await?;
     let keys: Vec<String> = cmd("KEYS").arg("*").query_async(&mut line).await?;
     if keys.is_empty() {
