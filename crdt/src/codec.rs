@@ -6,8 +6,8 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 use smallvec::{Array, SmallVec};
 
 use crate::{
-    Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place, Register,
-    Reset, Route, SlotCopy, Span, Update,
+    Absent, Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place,
+    Register, Reset, Route, SlotCopy, Span, Update,
 };
 
 /// No clock reaches this hybrid time. A later one would leave a clock no room to go on.
@@ -213,12 +213,13 @@ records! {
     Reset { of run total }
     Place<'a> { kind name }
     Change<'a> { place removes adds }
+    Absent { evicted removals }
     Clear { seen spared }
     Edit<'a> { base commands }
     Span { after last needs }
     Delta<'a> { slot span db clear changes edit }
     Missing<'a> { db key place atom }
-    SlotCopy<'a> { slot base context live missing }
+    SlotCopy<'a> { slot base context absent live missing }
 }
 
 impl Wire<'_> for Dot {
@@ -308,6 +309,8 @@ impl<'a> Wire<'a> for Content<'a> {
 
 const DELTA: u8 = b'd';
 const CONTEXT: u8 = b'c';
+const ABSENT: u8 = b'a';
+const EVICTION: u8 = b'e';
 
 impl Delta<'_> {
     /// Appends the bytes of the [`Update`] with this delta.
@@ -327,6 +330,16 @@ impl<'a> Wire<'a> for Update<'a> {
                 slot.write(out);
                 context.write(out);
             }
+            Self::Absent(slot, absent) => {
+                out.push(ABSENT);
+                slot.write(out);
+                absent.write(out);
+            }
+            Self::Eviction(slot, db, atoms) => {
+                out.push(EVICTION);
+                (*slot, *db).write(out);
+                atoms.write(out);
+            }
         }
     }
 
@@ -334,6 +347,8 @@ impl<'a> Wire<'a> for Update<'a> {
         match from.array()? {
             [DELTA] => from.read().map(Self::Delta),
             [CONTEXT] => Ok(Self::Context(from.read()?, from.read()?)),
+            [ABSENT] => Ok(Self::Absent(from.read()?, from.read()?)),
+            [EVICTION] => Ok(Self::Eviction(from.read()?, from.read()?, from.read()?)),
             _ => Err(Malformed),
         }
     }
@@ -353,6 +368,7 @@ impl Update<'_> {
         let ([tag], slot) = (from.array().ok()?, from.read().ok()?);
         let origin = match tag {
             DELTA => Some(from.read::<Option<Span>>().ok()??.last.origin),
+            ABSENT | EVICTION => return None,
             _ => None,
         };
         Some(Route { slot, origin })

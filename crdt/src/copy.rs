@@ -2,7 +2,7 @@
 
 use kv_core::slot::Slot;
 
-use crate::{Atom, Context, Dot, Place};
+use crate::{Absent, Atom, Context, Dot, Place};
 
 /// The state of a slot, without the atoms that the receiver has seen.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -13,6 +13,8 @@ pub struct SlotCopy<'a> {
     pub base: Context,
     /// The context of the sender.
     pub context: Context,
+    /// What the sender has evicted and removed.
+    pub absent: Absent,
     /// The dots of all atoms of the sender, in ascending order.
     pub live: Vec<Dot>,
     /// The atoms that `base` does not cover.
@@ -32,7 +34,8 @@ pub struct Missing<'a> {
     pub atom: Atom<'a>,
 }
 
-/// A merge removes what [`SlotCopy::removes`] says, adds what [`SlotCopy::adds`] says, and joins the contexts, all in one step.
+/// A merge removes what [`SlotCopy::removes`] says unless [`SlotCopy::spares`] does, adds what [`SlotCopy::adds`] says, and joins the
+/// contexts and [`Absent`], all in one step.
 impl<'a> SlotCopy<'a> {
     /// Whether a slot with this context can merge the copy. It cannot if it has lost writes since it asked.
     #[must_use]
@@ -40,7 +43,7 @@ impl<'a> SlotCopy<'a> {
         own.covers_all(&self.base)
     }
 
-    /// Whether the sender has removed the atom with this dot.
+    /// Whether the sender has removed or evicted the atom with this dot.
     #[must_use]
     pub fn removes(&self, dot: Dot) -> bool {
         self.context.covers(dot) && self.live.binary_search(&dot).is_err()

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use kv_core::slot::Slot;
 use smallvec::SmallVec;
 
-use crate::{Atom, Context, Dot, Origin};
+use crate::{Absent, Atom, Context, Dot, Origin};
 
 /// The part of a key that a place belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,6 +147,10 @@ pub enum Update<'a> {
     Delta(Delta<'a>),
     /// The slot has this context now, after a merge or a move. A site whose context does not cover it is behind. The key is empty.
     Context(Slot, Context),
+    /// The slot knows this now, after a merge or a move. It concerns no other site. The key is empty.
+    Absent(Slot, Absent),
+    /// The key is evicted from this database; the context has its atoms. Records of removals stay. It concerns no other site.
+    Eviction(Slot, usize, Context),
 }
 
 /// Where a link sends an update.

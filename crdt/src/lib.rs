@@ -9,12 +9,13 @@
 //! - A write is a [`Delta`]. A site applies it once, and only after all that it depends on ([`Delta::admit`]).
 //! - A site that lacks such a predecessor merges a [`SlotCopy`].
 //!
-//! Both only join states, so neither their order nor a repetition matters.
+//! Both only join states, so neither their order nor a repetition matters. Only eviction ([`Absent`]) lets sites with equal contexts differ.
 
 mod codec;
 mod copy;
 mod delta;
 mod dot;
+mod eviction;
 mod number;
 pub mod protocol;
 mod register;
@@ -23,5 +24,6 @@ pub use codec::{Malformed, Reader, Wire};
 pub use copy::{Missing, SlotCopy};
 pub use delta::{Admission, Change, Clear, Delta, Edit, Kind, Place, Route, Span, Update};
 pub use dot::{Clock, Context, Dot, Origin};
+pub use eviction::{Absent, is_evictable};
 pub use number::Amount;
 pub use register::{Atom, Content, Count, Register, Reset, Shown, expiry};

@@ -21,7 +21,7 @@ impl Amount {
     /// The number in a text, if it is one.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(text).ok().filter(|text| text.len() <= LONGEST)?;
+        let text = str::from_utf8(Some(text).filter(|text| text.len() <= LONGEST)?).ok()?;
         match text.parse::<i64>() {
             Ok(integer) => Some(Self { integer: integer.into(), float: 0.0 }),
             Err(_) => text

@@ -93,6 +93,12 @@ impl Atom<'_> {
         if let Content::Value { bytes, .. } = &self.content { bytes } else { &[] }
     }
 
+    /// Whether it is a value.
+    #[must_use]
+    pub const fn is_value(&self) -> bool {
+        matches!(self.content, Content::Value { .. })
+    }
+
     /// Whether it is a value of a type that does not merge.
     #[must_use]
     pub const fn is_dump(&self) -> bool {
@@ -175,7 +181,7 @@ impl<'a> Register<'a> {
 
     /// The values, of which one wins.
     pub fn values(&self) -> impl Iterator<Item = &Atom<'a>> {
-        self.0.iter().filter(|atom| matches!(atom.content, Content::Value { .. }))
+        self.0.iter().filter(|atom| atom.is_value())
     }
 
     /// The value that wins.

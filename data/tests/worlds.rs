@@ -10,7 +10,7 @@ use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::{Admission, Context, Kind, SlotCopy, Update, Wire};
 use kv_data::active::{self, Walk};
 use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
-use kv_data::keyspace::{At, ExpiryMode, Keyspace};
+use kv_data::keyspace::{At, ExpiryMode, Keyspace, Policy};
 use kv_data::resp::{Protocol, Reply};
 use sites::{Command, ELEMENTS, KEYS, Key, Master, Updates, View, key_of, slot_of};
 
@@ -76,7 +76,10 @@ impl Master for Node {
     fn new(seed: u64) -> Self {
         let mut keyspace = Keyspace::new(SETTINGS.databases);
         keyspace.activate();
-        Self { keyspace, site: active::Site::default(), random: fastrand::Rng::with_seed(seed) }
+        // As in the model, a site does not wait for the others before it removes an expired key.
+        let mut site = active::Site::default();
+        site.heard_ms = u64::MAX;
+        Self { keyspace, site, random: fastrand::Rng::with_seed(seed) }
     }
 
     fn view(&mut self, key: Key) -> Option<View> {
@@ -125,6 +128,11 @@ impl Master for Node {
         self.run(now, name, key, &words.map(str::as_bytes).collect::<Vec<_>>()).0
     }
 
+    fn evict(&mut self, key: Key) -> Updates {
+        let policy = Policy::named("allkeys-random").expect("a policy");
+        self.with(1, false, |site, ctx| _ = site.evict_key(ctx.keyspace, policy, 0, KEYS[key])).0
+    }
+
     fn expire(&mut self, now: u64) -> Updates {
         let slots = SlotSet::all();
         let sweep = |site: &mut active::Site, ctx: &mut Ctx<'_>| {
@@ -157,7 +165,7 @@ impl Master for Node {
 
     fn send(&self, slot: Slot) -> Updates {
         let (mut walk, mut updates) = (Walk::default(), active::Updates::default());
-        updates.push_context(slot, self.context(slot));
+        updates.push_slot(&self.keyspace, slot);
         while walk.send(&self.keyspace, slot, &mut updates).is_some() {}
         listed(&updates)
     }
@@ -169,6 +177,7 @@ impl Master for Node {
         for key in (0..KEYS.len()).filter(|key| slot_of(*key) == slot) {
             self.with(now, true, |_, ctx| _ = ctx.keyspace.delete(At { db: 0, now }, KEYS[key], false));
         }
+        self.apply(0, &Update::Absent(slot, Default::default()).encode(), now);
         self.apply(0, &Update::Context(slot, Context::default()).encode(), now);
     }
 }

@@ -1,6 +1,6 @@
-//! Two to five active-active sites by seed, with partitions, wrong clocks, failovers that lose writes, moves of slots, expiry, and sites
+//! Two to five active-active sites by seed, with partitions, wrong clocks, failovers that lose writes, moves of slots, expiry, eviction, and sites
 //! that come and go. After each change, a master must show what the oracle computes from the writes that it has. In the end all sites
-//! must have the same atoms, and every write that any of them held.
+//! must have every write that any of them held, and the same atoms but for evicted ones.
 //!
 //! `WORLD=7 cargo test -p kv-crdt --test worlds every_world` replays one world, `SEEDS=1000000` tries that many, `FROM=20000` begins there.
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use fastrand::Rng;
 use kv_core::slot::Slot;
 use kv_crdt::{
-    Admission, Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Missing, Origin,
-    Place, Register, Shown, SlotCopy, Update, Wire,
+    Absent, Admission, Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Missing,
+    Origin, Place, Register, Shown, SlotCopy, Update, Wire,
 };
 
 use crate::sites::{Command, ELEMENTS, KEYS, Key, Master, SLOTS, Updates, View, key_of, slot_of};
@@ -18,6 +18,7 @@ type Places = BTreeMap<Place<'static>, Register<'static>>;
 pub struct Model {
     keys: [Places; KEYS.len()],
     contexts: [Context; SLOTS.len()],
+    absent: [Absent; SLOTS.len()],
     clock: Clock,
     origin: Origin,
     random: Rng,
@@ -42,6 +43,7 @@ fn keys(slot: Slot) -> impl Iterator<Item = Key> {
 /// Builds one write.
 struct Writer<'a> {
     places: &'a Places,
+    evicted: &'a Context,
     origin: Origin,
     next: &'a mut dyn FnMut() -> Dot,
     delta: Delta<'static>,
@@ -64,7 +66,7 @@ impl Writer<'_> {
 
     /// Removes all but one kind and the time to live, or just all.
     fn clear(&mut self, spared: Option<Kind>) {
-        let mut seen = Context::default();
+        let mut seen = if spared.is_none() { self.evicted.clone() } else { Context::default() };
         for (place, register) in self.places {
             if spared.is_none_or(|kind| ![kind, Kind::Expiry].contains(&place.kind)) && register.is_live() {
                 register.atoms().iter().for_each(|atom| seen.add(atom.dot));
@@ -106,7 +108,9 @@ impl Model {
     fn emit(&mut self, key: Key, now: u64, out: &mut Updates, build: impl FnOnce(&mut Writer<'_>)) {
         let (mut last, origin) = (None, self.origin);
         let mut next = || *last.insert(self.clock.next(origin, now));
-        let mut writer = Writer { places: &self.keys[key], origin, next: &mut next, delta: empty(key) };
+        let evicted = &self.absent[usize::from(slot_of(key))].evicted;
+        let mut writer =
+            Writer { places: &self.keys[key], evicted, origin, next: &mut next, delta: empty(key) };
         build(&mut writer);
         let mut delta = writer.delta;
         if delta.clear.is_some() || !delta.changes.is_empty() {
@@ -128,6 +132,14 @@ impl Model {
         *own = context;
     }
 
+    /// Evicts whatever a key has.
+    fn drop_key(&mut self, key: Key) -> Updates {
+        let atoms = self.keys[key].values().flat_map(Register::atoms).filter(|atom| atom.reset().is_none());
+        let update = Update::Eviction(slot_of(key), 0, atoms.map(|atom| atom.dot).collect()).encode();
+        self.apply(key, &update, 0);
+        vec![(key, update)]
+    }
+
     fn each_atom(&self, slot: Slot) -> impl Iterator<Item = (Key, &Place<'static>, &Atom<'static>)> {
         let places =
             keys(slot).flat_map(|key| self.keys[key].iter().map(move |(place, it)| (key, place, it)));
@@ -146,8 +158,8 @@ fn patch(key: Key, place: &Place<'_>, removes: Option<Dot>, adds: Option<&Atom<'
 impl Master for Model {
     fn new(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
-        let (keys, contexts, clock) = Default::default();
-        Self { keys, contexts, clock, origin: random.u32(..), random }
+        let (keys, contexts, absent, clock) = Default::default();
+        Self { keys, contexts, absent, clock, origin: random.u32(..), random }
     }
 
     fn view(&mut self, key: Key) -> Option<View> {
@@ -210,10 +222,27 @@ impl Master for Model {
         out
     }
 
+    fn evict(&mut self, key: Key) -> Updates {
+        let may_go = |(place, register): (&Place<'_>, &Register<'_>)| match place.kind {
+            Kind::Whole => register.is_evictable(),
+            kind => kind == Kind::Expiry || !register.is_live(),
+        };
+        if self.kind(key).is_some() && self.keys[key].iter().all(may_go) {
+            self.drop_key(key)
+        } else {
+            Updates::new()
+        }
+    }
+
     fn expire(&mut self, now: u64) -> Updates {
         let mut out = Updates::new();
         for key in 0..KEYS.len() {
-            if self.is_over(key, now) {
+            if !self.keys[key].values().any(Register::is_live) {
+                continue;
+            }
+            if self.kind(key).is_none() && !self.absent[usize::from(slot_of(key))].evicted.is_empty() {
+                out.extend(self.drop_key(key));
+            } else if self.is_over(key, now) {
                 self.emit(key, now, &mut out, |writer| writer.clear(None));
             }
         }
@@ -241,6 +270,7 @@ impl Master for Model {
                 Admission::Known
             }
             Update::Context(..) => Admission::Behind,
+            Update::Absent(..) | Update::Eviction(..) => panic!("an update leaves its site"),
             Update::Delta(delta) => {
                 let lacks_base = |edit: &Edit<'_>| self.base(key).is_none_or(|base| base.dot != edit.base);
                 match delta.admit(&self.contexts[usize::from(delta.slot)]) {
@@ -255,7 +285,15 @@ impl Master for Model {
         let delta = match Update::decode(update).expect("an update") {
             Update::Delta(delta) => delta,
             Update::Context(slot, context) => return self.set_context(slot, context),
+            Update::Absent(slot, absent) => return self.absent[usize::from(slot)] = absent,
+            Update::Eviction(slot, _, atoms) => {
+                self.keys[key].values_mut().for_each(|it| it.retain(|atom| atom.reset().is_some()));
+                return self.absent[usize::from(slot)].evicted.join(&atoms);
+            }
         };
+        if let Some(span) = delta.span.as_ref().filter(|_| delta.is_removal()) {
+            self.absent[usize::from(delta.slot)].removals.add(span.last);
+        }
         let edited =
             delta.edit.map(|edit| [self.base(key).expect("a list").bytes(), &edit.commands[0][0]].concat());
         let places = &mut self.keys[key];
@@ -291,7 +329,8 @@ impl Master for Model {
                 atom: atom.clone(),
             })
             .collect();
-        Some(SlotCopy { slot, base, context, live, missing }.encode())
+        let absent = self.absent[usize::from(slot)].clone();
+        Some(SlotCopy { slot, base, context, absent, live, missing }.encode())
     }
 
     fn merge(&self, copy: &SlotCopy<'_>) -> Updates {
@@ -299,22 +338,30 @@ impl Master for Model {
         if !copy.fits(&own) || own.covers_all(&copy.context) {
             return Updates::new();
         }
+        let spares = copy.spares(&own);
         let removed = self.each_atom(copy.slot).filter(|(.., atom)| copy.removes(atom.dot));
+        let removed = removed.filter(|(key, place, atom)| !spares(0, KEYS[*key], place.kind, atom));
         let mut out: Updates =
             removed.map(|(key, place, atom)| patch(key, place, Some(atom.dot), None)).collect();
         out.extend(copy.adds(&own).map(|it| patch(key_of(&it.key), &it.place, None, Some(&it.atom))));
         own.join(&copy.context);
+        let mut absent = self.absent[usize::from(copy.slot)].clone();
+        absent.join(&copy.absent);
+        out.push((0, Update::Absent(copy.slot, absent).encode()));
         out.push((0, Update::Context(copy.slot, own).encode()));
         out
     }
 
     fn send(&self, slot: Slot) -> Updates {
         let atoms = self.each_atom(slot).map(|(key, place, atom)| patch(key, place, None, Some(atom)));
-        [(0, Update::Context(slot, self.context(slot)).encode())].into_iter().chain(atoms).collect()
+        let absent = Update::Absent(slot, self.absent[usize::from(slot)].clone());
+        let known = [absent, Update::Context(slot, self.context(slot))];
+        known.iter().map(|update| (0, update.encode())).chain(atoms).collect()
     }
 
     fn purge(&mut self, slot: Slot, _: u64) {
         keys(slot).for_each(|key| self.keys[key].clear());
+        self.absent[usize::from(slot)] = Absent::default();
         self.set_context(slot, Context::default());
     }
 }

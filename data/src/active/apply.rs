@@ -7,9 +7,10 @@ use kv_crdt::{Admission, Context, Delta, Edit, Kind, Malformed, Update, Wire};
 
 use super::key::Key;
 use super::stored::{Name, is_dump, shared};
+use super::{eviction, strings};
 use crate::command::row::{Merge, Row};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, ROWS};
-use crate::keyspace::{Keyspace, Layer};
+use crate::keyspace::{At, Keyspace, Layer};
 
 impl From<Malformed> for CommandError {
     fn from(error: Malformed) -> Self {
@@ -25,8 +26,8 @@ pub(super) fn row(name: &[u8]) -> Option<&'static Row<DataHandler>> {
     BY_NAME.get(name.to_ascii_lowercase().as_slice()).copied()
 }
 
-fn check(keyspace: &Keyspace, delta: &Delta<'_>) -> Result<(), Malformed> {
-    (delta.db < keyspace.databases()).then_some(()).ok_or(Malformed)
+fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
+    (db < keyspace.databases()).then_some(()).ok_or(Malformed)
 }
 
 /// What to do with an update of another site. A context is never applied: it is known, or shows that the slot is behind.
@@ -39,9 +40,10 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     let delta = match Update::decode(update)? {
         Update::Context(slot, context) if own(slot).covers_all(&context) => return Ok(Admission::Known),
         Update::Context(..) => return Ok(Admission::Behind),
+        Update::Absent(..) | Update::Eviction(..) => return Err(Malformed),
         Update::Delta(delta) => delta,
     };
-    check(keyspace, &delta)?;
+    check(keyspace, delta.db)?;
     if keyspace.groups().slot(key) != delta.slot {
         return Err(Malformed);
     }
@@ -58,17 +60,29 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
 /// # Errors
 /// If it is no update, or if a command in it fails.
 pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
-    let mut delta = match Update::decode(update)? {
-        Update::Delta(delta) => delta,
-        Update::Context(slot, context) => {
-            ctx.keyspace.active_mut().set_context(slot, context);
-            ctx.effects.changed(1);
-            return Ok(());
+    let update = Update::decode(update)?;
+    let active = ctx.keyspace.active_mut();
+    match update {
+        Update::Delta(delta) => apply_delta(ctx, Name { db: delta.db, key }, delta)?,
+        Update::Context(slot, context) => active.set_context(slot, context),
+        Update::Absent(slot, absent) => active.set_absent(slot, absent),
+        Update::Eviction(slot, db, atoms) => {
+            check(ctx.keyspace, db)?;
+            if ctx.keyspace.delete(At { db, now: ctx.now }, key, true) && ctx.keyspace.notes_touched() {
+                ctx.effects.note(db, key, Event::DEL);
+            }
+            eviction::finish(ctx.keyspace, slot, Name { db, key }, &atoms);
         }
-    };
-    check(ctx.keyspace, &delta)?;
-    ctx.keyspace.active_mut();
-    let name = Name { db: delta.db, key };
+    }
+    ctx.effects.changed(1);
+    Ok(())
+}
+
+fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> CommandResult {
+    check(ctx.keyspace, name.db)?;
+    if !ctx.keyspace.notes_touched() && strings::apply(ctx.keyspace, name, &delta, ctx.now) {
+        return Ok(());
+    }
     let mut open = Key::open(ctx.keyspace, name, delta.slot, ctx.now);
     match &delta.edit {
         Some(edit) if open.shared == Some(edit.base) => {
@@ -85,7 +99,6 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
     open.apply(ctx.keyspace, delta);
     open.is_done = false;
     open.close(ctx.keyspace);
-    ctx.effects.changed(1);
     if ctx.keyspace.notes_touched() {
         notify(ctx, &open, before);
     }

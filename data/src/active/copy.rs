@@ -7,7 +7,7 @@ use kv_crdt::{Atom, Change, Clear, Context, Delta, Kind, Malformed, Missing, Pla
 use smallvec::{SmallVec, smallvec};
 
 use super::stored::{Name, fill, kind_of, parse, shared, shown};
-use super::{Updates, context};
+use super::{Updates, absent, context};
 use crate::keyspace::{Keyspace, Layer};
 
 /// The most changes in one update, and about how many elements a step of a [`Walk`] visits.
@@ -87,7 +87,7 @@ impl Walk {
 
     /// Adds the updates that give the target of a move some more atoms. Returns how many keys they begin, or `None` at the end.
     ///
-    /// The target must have got the context first, and all updates since.
+    /// The target must have got [`Updates::push_slot`] first, and all updates since.
     pub fn send(&mut self, keyspace: &Keyspace, slot: Slot, out: &mut Updates) -> Option<u64> {
         let (mut patch, mut keys) = (Patch::new(slot, out), 0);
         let goes_on = self.step(keyspace, slot, |layer, name, place, register| {
@@ -180,7 +180,7 @@ pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'
     };
     while walk.step(keyspace, slot, &mut show) {}
     live.sort_unstable();
-    Some(SlotCopy { slot, base, context, live, missing })
+    Some(SlotCopy { slot, base, context, absent: absent(keyspace, slot), live, missing })
 }
 
 /// The updates that merge a copy, to be [applied](super::apply) in one step. There are none if it does not [fit](SlotCopy::fits).
@@ -194,9 +194,10 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Malfor
     }
     // What was replaced goes in the same change as its successor comes. So no key vanishes in between, and no conflict is seen.
     let mut changes = std::collections::BTreeMap::new();
-    let mut walk = Walk::default();
+    let (mut walk, spares) = (Walk::default(), copy.spares(&own));
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
-        for dot in register.atoms().iter().map(|atom| atom.dot).filter(|dot| copy.removes(*dot)) {
+        let goes = |atom: &&Atom<'_>| copy.removes(atom.dot) && !spares(name.db, name.key, place.kind, atom);
+        for dot in register.atoms().iter().filter(goes).map(|atom| atom.dot) {
             let at: (usize, Vec<u8>, Kind, Vec<u8>) =
                 (name.db, name.key.to_vec(), place.kind, place.name.to_vec());
             changes.entry(at).or_insert_with(|| (SmallVec::new(), SmallVec::new())).0.push(dot);
@@ -216,7 +217,9 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Malfor
     }
     patch.end();
     own.join(&copy.context);
-    out.push_context(copy.slot, own);
+    let mut absent = absent(keyspace, copy.slot);
+    absent.join(&copy.absent);
+    out.push_known(copy.slot, own, absent);
     Ok(out)
 }
 

@@ -67,7 +67,7 @@ impl<'k> Key<'k> {
 
     /// Changes the atoms, and adds the span to the context of the slot.
     pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
-        let before = self.kind;
+        let (before, is_removal) = (self.kind, delta.is_removal());
         let clashes = self.header.kinds().count().max(1);
         if let Some(clear) = &delta.clear {
             self.clear(keyspace, clear);
@@ -91,7 +91,7 @@ impl<'k> Key<'k> {
             self.note_conflict(keyspace, None, true, kind != before);
         }
         if let Some(span) = &delta.span {
-            keyspace.active_mut().add_dot(self.slot, span.last);
+            keyspace.active_mut().add_write(self.slot, span.last, is_removal);
         }
     }
 
@@ -119,7 +119,9 @@ impl<'k> Key<'k> {
         if !self.header.has_elements() {
             return;
         }
-        if clear.spared.is_none_or(|kind| kind == Kind::Whole) && clear.seen.covers_all(&self.header.seen) {
+        if clear.spared.is_none_or(|kind| matches!(kind, Kind::Whole | Kind::Expiry))
+            && clear.seen.covers_all(&self.header.seen)
+        {
             (self.header.elements, self.header.counters) = Default::default();
             self.header.seen = Default::default();
             self.name.remove(keyspace, Layer::Elements);
@@ -326,7 +328,7 @@ impl<'k> Key<'k> {
 }
 
 fn last_value(change: &Change<'_>) -> Option<Dot> {
-    change.adds.iter().rfind(|atom| matches!(atom.content, Content::Value { .. })).map(|atom| atom.dot)
+    change.adds.iter().rfind(|atom| atom.is_value()).map(|atom| atom.dot)
 }
 
 #[inline]

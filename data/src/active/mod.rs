@@ -5,8 +5,10 @@
 
 mod apply;
 mod copy;
+mod eviction;
 mod key;
 mod stored;
+mod strings;
 mod upkeep;
 mod write;
 
@@ -14,9 +16,10 @@ use std::ops::Range;
 
 pub use apply::{admit, apply};
 pub use copy::{Walk, copy, merge, purge};
+pub use eviction::may_have_lost;
 use kv_core::slot::Slot;
 use kv_crdt::protocol::Conflict;
-use kv_crdt::{Context, Origin, Update, Wire};
+use kv_crdt::{Absent, Context, Origin, Update, Wire};
 
 use crate::keyspace::{Keyspace, Layer};
 
@@ -29,6 +32,10 @@ const CONFLICTS_MS: u64 = 24 * 3600 * 1000;
 pub struct Site {
     /// The site that writes what does not merge, unless that is this one.
     pub primary: Option<String>,
+    /// The site has not been told yet which one that is, and so must not take itself for it.
+    pub awaits_primary: bool,
+    /// Up to which Unix time it has the writes of all other sites, or has given up waiting for them.
+    pub heard_ms: u64,
     /// What was written. It is applied already; the caller adds it to the stream, and clears it.
     pub written: Updates,
     resets: upkeep::Cursor,
@@ -53,9 +60,15 @@ impl Updates {
         self.bytes.get(start + key.len()..).unwrap_or_default()
     }
 
-    /// Adds the update that sets the context of a slot.
-    pub fn push_context(&mut self, slot: Slot, context: Context) {
+    /// Adds the updates that set what a slot knows.
+    fn push_known(&mut self, slot: Slot, context: Context, absent: Absent) {
+        self.push(b"", |out| Update::Absent(slot, absent).write(out));
         self.push(b"", |out| Update::Context(slot, context).write(out));
+    }
+
+    /// Adds the updates with which the move of a slot begins. Also an empty slot knows what was removed.
+    pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
+        self.push_known(slot, context(keyspace, slot), absent(keyspace, slot));
     }
 
     /// The key and the bytes of each.
@@ -93,6 +106,10 @@ pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
     keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
 }
 
+fn absent(keyspace: &Keyspace, slot: Slot) -> Absent {
+    keyspace.active().and_then(|active| active.absent(slot)).cloned().unwrap_or_default()
+}
+
 /// The origin of this node's writes; `None` until it writes.
 #[must_use]
 pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
@@ -115,6 +132,14 @@ pub fn conflicts_total(keyspace: &Keyspace) -> u64 {
 #[must_use]
 pub fn resets_memory(keyspace: &Keyspace) -> usize {
     keyspace.layer_memory(Layer::Resets)
+}
+
+/// About the bytes that the atoms of a key take outside of its entry.
+#[must_use]
+pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
+    let entries =
+        Layer::ALL.into_iter().skip(1).filter_map(|layer| stored::Name { db, key }.entry(keyspace, layer));
+    entries.map(|entry| key.len() + entry.value.memory()).sum()
 }
 
 /// Whether a slot has atoms that are not in the entry of a key.

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use super::Site;
 use super::copy::Walk;
+use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
 use crate::command::Ctx;
@@ -20,7 +21,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// The database, key and place of the `wanted` registers among about `budget` keys of these slots. It stops at the end of a round.
+    /// The database, key and place of the `wanted` registers among about `budget` keys or elements of these slots. It stops at the end of a round.
     fn find(
         &mut self,
         keyspace: &Keyspace,
@@ -34,7 +35,9 @@ impl Cursor {
             .map(|db| keyspace.stored(layer, db))
             .filter(|db| keyspace.len(*db) > 0)
             .collect();
-        for _ in 0..budget {
+        let mut spent = 0;
+        while spent < budget {
+            spent += 1;
             let Some(walk) = &mut self.walk else {
                 let next = used.iter().filter_map(|db| keyspace.next_occupied_slot(*db, self.slot)).min();
                 (self.slot, self.walk) = (next.unwrap_or(0), next.map(|_| Walk::only(keyspace, layer)));
@@ -44,6 +47,7 @@ impl Cursor {
                 continue;
             };
             let show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+                spent += usize::from(place.kind != Kind::Expiry);
                 if wanted(name, &register) {
                     found.push((name.db, name.key.to_vec(), Place::new(place.kind, place.name.into_owned())));
                 }
@@ -70,7 +74,7 @@ impl Site {
         ctx.keyspace.set_expiry_mode(ExpiryMode::Hide);
         for (db, key) in std::mem::take(&mut ctx.keyspace.active_mut().due) {
             if slots.contains(ctx.keyspace.groups().slot(&key)) {
-                self.remove_expired(ctx, Name { db, key: &key });
+                self.remove_expired(ctx, Name { db, key: &key }, false);
             }
         }
         found
@@ -96,13 +100,28 @@ impl Site {
             .sum()
     }
 
-    /// Removes some times to live that are all that is left of their keys: one site set them while another removed the key.
-    pub fn sweep_expiries(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) {
-        let keyspace = &*ctx.keyspace;
-        let is_left = |name: Name<'_>, _: &Register<'_>| name.entry(keyspace, Layer::Keys).is_none();
-        for (db, key, _) in self.expiries.find(keyspace, Layer::Headers, slots, budget, is_left) {
-            self.remove_expired(ctx, Name { db, key: &key });
+    /// Removes some times to live that are all that is left of their keys, and returns how many. Each stays until all sites were heard
+    /// beyond it, for the parts of its key that are on their way. One whose key may have been evicted here is evicted, too.
+    pub fn sweep_expiries(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) -> usize {
+        let (keyspace, heard, now) = (&*ctx.keyspace, self.heard_ms, ctx.now);
+        let has_evicted =
+            |keyspace: &Keyspace, key: &[u8]| evicted(keyspace, keyspace.groups().slot(key)).is_some();
+        let is_spent = |name: Name<'_>, expiry: &Register<'_>| {
+            let time = kv_crdt::expiry(&Register::default(), expiry);
+            name.entry(keyspace, Layer::Keys).is_none()
+                && (time < heard || (time > now && has_evicted(keyspace, name.key)))
+        };
+        let found = self.expiries.find(keyspace, Layer::Headers, slots, budget, is_spent);
+        for (db, key, _) in &found {
+            let name = Name { db: *db, key };
+            if has_evicted(ctx.keyspace, key) {
+                let header = name.header(ctx.keyspace).0;
+                self.note_eviction(ctx.keyspace, name, &header);
+            } else {
+                self.remove_expired(ctx, name, false);
+            }
         }
+        found.len()
     }
 
     fn forget(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, place: Place<'_>, before_ms: u64) -> usize {

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::Site;
 use super::apply::row;
+use super::eviction::evicted;
 use super::key::Key;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
 use crate::command::row::{Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope};
@@ -71,6 +72,13 @@ impl Dots {
     }
 }
 
+/// Lets a delta remove the atoms of its key that this site has evicted.
+fn clear_evicted(keyspace: &Keyspace, delta: &mut Delta<'_>) {
+    if let Some(evicted) = evicted(keyspace, delta.slot) {
+        delta.clear.get_or_insert_default().seen.join(evicted);
+    }
+}
+
 /// The error for a command that no active-active site runs.
 fn never(name: &[u8], why: &str) -> CommandError {
     let name = name.to_ascii_uppercase();
@@ -114,7 +122,18 @@ impl Site {
         }
     }
 
+    /// Whether this site writes what does not merge.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.primary.is_none() && !self.awaits_primary
+    }
+
     fn check_primary(&self) -> CommandResult {
+        if self.awaits_primary {
+            return Err(CommandError::text(
+                "TRYAGAIN The operator has not told this node the primary site yet",
+            ));
+        }
         self.primary.as_ref().map_or(Ok(()), |primary| {
             Err(CommandError::text(format!(
                 "WRONGSITE This write does not merge: send it to the site '{primary}'"
@@ -144,7 +163,7 @@ impl Site {
                     value => value.is_ok_and(is_dump) || names.iter().copied().any(has_dump),
                 }
             }
-            Merge::Whole | Merge::Expiry if self.primary.is_some() && !names.is_empty() => {
+            Merge::Whole | Merge::Set | Merge::Expiry if !self.is_primary() && !names.is_empty() => {
                 let read = keys.indices(args).map(|index| Name { db: ctx.db, key: args.at(index) });
                 let is_several = names.len() > 1 || keys != KeySpec::FIRST;
                 names.iter().copied().chain(read.filter(|_| is_several)).any(has_dump)
@@ -168,6 +187,11 @@ impl Site {
     ) -> CommandResult {
         ctx.keyspace.set_expiry_mode(ExpiryMode::Hide);
         let Some(merge) = details.merge else { return handler(ctx, args) };
+        if matches!(merge, Merge::Set)
+            && let Some(outcome) = self.set(ctx, handler, args)
+        {
+            return outcome;
+        }
         self.check(details, args)?;
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
@@ -178,10 +202,9 @@ impl Site {
         let mut open: SmallVec<[(Key<'_>, Vec<Option<Vec<u8>>>); 1]> = SmallVec::new();
         for name in names {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
-            if (1..ctx.now).contains(&kv_crdt::expiry(&key.header.whole, &key.header.expiry))
-                && key.kind.is_some()
-            {
-                self.remove_expired(ctx, name);
+            let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
+            if (1..ctx.now).contains(&expire_at) && key.kind.is_some() {
+                self.remove_expired(ctx, name, expire_at >= self.heard_ms);
                 key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
             }
             let at = |place: Place<'_>| {
@@ -212,7 +235,13 @@ impl Site {
             let kind = name.entry(ctx.keyspace, Layer::Keys).map(|entry| kind_of(entry.value));
             match (merge, named.map(|named| named.how)) {
                 _ if kind.is_none() && key.kind.is_some() => self.replace(ctx, key, None),
-                _ if kind.is_none() || outcome.is_err() => {}
+                // The other sites may have a key that this one has evicted.
+                (Merge::Whole | Merge::Set, _)
+                    if kind.is_none() && outcome.is_ok() && evicted(ctx.keyspace, key.slot).is_some() =>
+                {
+                    self.replace(ctx, key, None);
+                }
+                _ if kind.is_none() || (outcome.is_err() && !is_dirty) => {}
                 (_, Some(How::Always)) if kind != Some(Kind::Whole) => {
                     self.write_elements(ctx, key, elements().copied().collect());
                 }
@@ -253,8 +282,9 @@ impl Site {
         outcome
     }
 
-    /// Removes a key as expired.
-    pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) {
+    /// Removes a key as expired. If that `is_early`, other sites may have added to it in time. Its time to live then stays, so that those
+    /// parts expire, too.
+    pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
         let (at, mode) = (crate::keyspace::At { db: name.db, now: ctx.now }, ctx.keyspace.expiry_mode());
         ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
@@ -262,7 +292,14 @@ impl Site {
         ctx.keyspace.set_expiry_mode(mode);
         if name.entry(ctx.keyspace, Layer::Keys).is_none() {
             key.is_done = true;
-            self.replace(ctx, &mut key, None);
+            if is_early && key.header.expiry.is_live() {
+                self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
+                    dots.clear(keyspace, key, Some(Kind::Expiry), delta);
+                    delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
+                });
+            } else {
+                self.replace(ctx, &mut key, None);
+            }
             key.close(ctx.keyspace);
         }
     }
@@ -309,6 +346,7 @@ impl Site {
             });
             let expiry = entry.filter(|entry| whole.is_none() && entry.expire_at != 0);
             dots.clear(keyspace, key, None, delta);
+            clear_evicted(keyspace, delta);
             delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, whole));
             delta.changes.extend(dots.write(
                 &key.header.expiry,
@@ -326,12 +364,13 @@ impl Site {
         names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
     }
 
-    /// Removes what a client cannot see, and would not expect to show up later: hidden kinds, and the time to live of a missing key.
+    /// Removes what a client cannot see, and would not expect to show up later: hidden kinds, and what is left of a missing key.
     fn tidy(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         if key.header.kinds().nth(1).is_some() {
             self.emit(ctx, key, |keyspace, key, dots, delta, _| dots.clear(keyspace, key, key.kind, delta));
-        } else if key.kind.is_none() && key.header.expiry.is_live() {
-            self.emit(ctx, key, |_, key, dots, delta, _| {
+        } else if key.kind.is_none() {
+            self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+                clear_evicted(keyspace, delta);
                 delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
             });
         }

@@ -10,7 +10,7 @@ crate::commands! { DataHandler, String;
     "get" 2 [READONLY FAST] => get, keys: FIRST [Value(RO ACCESS)], acl: [STRING], proxy: Forward,
         summary: "Returns the string value of a key.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "set" -3 [WRITE DENYOOM BRIEF] => set, keys: FIRST [Value(RW ACCESS UPDATE VARIABLE_FLAGS)],
-        variable: access_of_set, acl: [STRING], proxy: Forward, merge: Whole,
+        variable: access_of_set, acl: [STRING], proxy: Forward, merge: Set,
         summary: "Sets the string value of a key, ignoring its type. The key is created if it doesn't exist.",
         usage: "key value [NX | XX | IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "1.0.0", complexity: "O(1)",
@@ -18,19 +18,19 @@ crate::commands! { DataHandler, String;
             "6.2.0" "New options: GET, EXAT and PXAT.", "7.0.0" "NX can be combined with GET.",
             "8.1.0" "New option: IFEQ."];
     "setnx" 3 [WRITE DENYOOM FAST] => setnx, keys: FIRST [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward,
-        merge: Whole,
+        merge: Set,
         summary: "Sets the string value of a key only when the key doesn't exist.", usage: "key value", since: "1.0.0",
         complexity: "O(1)";
     "setex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, true),
-        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Whole,
+        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
         summary: "Sets the string value and expiration time of a key. Creates the key if it doesn't exist.",
         usage: "key seconds value", since: "2.0.0", complexity: "O(1)";
     "psetex" 4 [WRITE DENYOOM] => |ctx, args| set_for(ctx, args, false),
-        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Whole,
+        keys: FIRST [Overwrite(OW UPDATE)], acl: [STRING], proxy: Forward, merge: Set,
         summary: "Sets both string value and expiration time in milliseconds of a key. The key is created if it doesn't exist.",
         usage: "key milliseconds value", since: "2.6.0", complexity: "O(1)";
     "getset" 3 [WRITE DENYOOM FAST LOOKUP] => getset, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
-        proxy: Forward, merge: Whole,
+        proxy: Forward, merge: Set,
         summary: "Returns the previous string value of a key after setting it to a new value.", usage: "key value",
         since: "1.0.0", complexity: "O(1)";
     "getdel" 2 [WRITE FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,

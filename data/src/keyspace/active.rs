@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 
 use kv_core::slot::Slot;
 use kv_crdt::protocol::Conflict;
-use kv_crdt::{Clock, Context, Dot, Origin};
+use kv_crdt::{Absent, Clock, Context, Dot, Origin};
 
-use super::{ExpiryMode, Keyspace};
+use super::{EntryRef, ExpiryMode, Keyspace};
 
 /// A set of databases. Each has as many as clients see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,13 +29,16 @@ impl Layer {
     pub(crate) const ALL: [Self; 4] = [Self::Keys, Self::Headers, Self::Elements, Self::Resets];
 }
 
+/// What a snapshot has of a slot, besides its keys.
+pub(crate) type StoredSlot = (Slot, (Context, Option<Absent>));
+
 /// The state of an active-active keyspace. It is dropped with the data, so that no context and no origin outlives its atoms.
 #[derive(Debug, Default)]
 pub(crate) struct Active {
     /// By slot. Those at the end that are empty are left out.
-    contexts: Vec<Context>,
-    /// The number of origins in all contexts.
-    origins: usize,
+    slots: Vec<Known>,
+    /// What these take on the heap.
+    memory: usize,
     pub(crate) clock: Clock,
     /// `None` until the first write.
     pub(crate) origin: Option<Origin>,
@@ -46,45 +49,94 @@ pub(crate) struct Active {
     pub(crate) due: Vec<(usize, Box<[u8]>)>,
 }
 
+/// What a slot knows besides its atoms.
+#[derive(Clone, Debug, Default)]
+struct Known {
+    context: Context,
+    /// `None` until it has any.
+    absent: Option<Box<Absent>>,
+}
+
+impl Known {
+    /// About the bytes that it takes on the heap.
+    #[inline]
+    fn memory(&self) -> usize {
+        let dots = |context: &Context| size_of_val(context.last_dots());
+        let absent = |it: &Absent| size_of::<Absent>() + dots(&it.evicted) + dots(&it.removals);
+        dots(&self.context) + self.absent.as_deref().map_or(0, absent)
+    }
+}
+
 impl Active {
+    #[inline]
     pub(crate) fn context(&self, slot: Slot) -> Option<&Context> {
-        self.contexts.get(usize::from(slot))
-    }
-
-    /// The contexts that are not empty.
-    pub(crate) fn contexts(&self) -> impl Iterator<Item = (Slot, &Context)> {
-        (0..).zip(&self.contexts).filter(|(_, context)| !context.is_empty())
+        Some(&self.slots.get(usize::from(slot))?.context)
     }
 
     #[inline]
-    fn change_context(&mut self, slot: Slot, change: impl FnOnce(&mut Context)) {
-        if self.contexts.len() <= usize::from(slot) {
-            self.contexts.resize((usize::from(slot) + 1).next_power_of_two(), Context::default());
-        }
-        if let Some(context) = self.contexts.get_mut(usize::from(slot)) {
-            self.origins -= context.last_dots().len();
-            change(context);
-            self.origins += context.last_dots().len();
-        }
+    pub(crate) fn absent(&self, slot: Slot) -> Option<&Absent> {
+        self.slots.get(usize::from(slot))?.absent.as_deref()
+    }
+
+    /// The context of what a slot has evicted, unless that is nothing.
+    #[inline]
+    pub(crate) fn evicted(&self, slot: Slot) -> Option<&Context> {
+        Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
+    }
+
+    /// What a snapshot has of the slots that were ever written.
+    pub(crate) fn slots(&self) -> Vec<StoredSlot> {
+        let written = (0..).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
+        written.map(|(slot, it)| (slot, (it.context.clone(), it.absent.as_deref().cloned()))).collect()
     }
 
     #[inline]
-    pub(crate) fn add_dot(&mut self, slot: Slot, dot: Dot) {
+    fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Known)) {
+        if self.slots.len() <= usize::from(slot) {
+            self.slots.resize((usize::from(slot) + 1).next_power_of_two(), Known::default());
+        }
+        if let Some(known) = self.slots.get_mut(usize::from(slot)) {
+            self.memory -= known.memory();
+            change(known);
+            self.memory += known.memory();
+        }
+    }
+
+    /// Adds the last dot of a write.
+    #[inline]
+    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, is_removal: bool) {
         self.clock.observe(dot.time);
         let is_own = self.origin == Some(dot.origin);
-        self.change_context(slot, |context| if is_own { context.add_own(dot) } else { context.add(dot) });
+        self.change(slot, |known| {
+            if is_own {
+                known.context.add_own(dot)
+            } else {
+                known.context.add(dot)
+            }
+            if is_removal {
+                known.absent.get_or_insert_default().removals.add(dot);
+            }
+        });
+    }
+
+    pub(crate) fn add_evicted(&mut self, slot: Slot, atoms: &Context) {
+        self.change(slot, |known| known.absent.get_or_insert_default().evicted.join(atoms));
+    }
+
+    pub(crate) fn set_absent(&mut self, slot: Slot, new: Absent) {
+        self.change(slot, |known| known.absent = (new != Absent::default()).then(|| Box::new(new)));
     }
 
     /// Replaces a context. A slot may come back from another shard without writes of this node, which then needs a new origin.
     pub(crate) fn set_context(&mut self, slot: Slot, new: Context) {
-        let written = |origin| self.contexts.get(usize::from(slot)).map_or(0, |old| old.time_of(origin));
-        self.origin.take_if(|origin| new.time_of(*origin) < written(*origin));
+        let written = |origin| self.context(slot).map_or(0, |old| old.time_of(origin));
+        self.origin = self.origin.filter(|origin| new.time_of(*origin) >= written(*origin));
         self.clock.observe(new.latest());
-        self.change_context(slot, |context| *context = new);
+        self.change(slot, |known| known.context = new);
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.contexts.len() * size_of::<Context>() + self.origins * size_of::<Dot>()
+        self.slots.len() * size_of::<Known>() + self.memory
     }
 }
 
@@ -138,7 +190,7 @@ impl Keyspace {
 
     /// The entry of a key, also if it has expired.
     #[inline]
-    pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<super::EntryRef<'_>> {
+    pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<EntryRef<'_>> {
         self.db(db).filter(|db| db.len() > 0)?;
         self.locate(db, key).map(|(.., entry)| entry)
     }
@@ -151,6 +203,26 @@ impl Keyspace {
         {
             db.set_dot(seen, address, place, key, dot);
         }
+    }
+
+    /// Gives the entry of a key the dot that `make` returns for it and its slot. Returns false if there is no entry.
+    #[inline]
+    pub(crate) fn stamp(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        make: impl FnOnce(&mut Active, Slot, EntryRef<'_>) -> Dot,
+    ) -> bool {
+        let Some(mut active) = self.active.take() else { return false };
+        let found =
+            self.locate(db, key).map(|(at, place, entry)| (at, place, make(&mut active, at.slot, entry)));
+        self.active = Some(active);
+        if let Some((address, place, dot)) = found
+            && let Some((db, seen)) = self.writable(db)
+        {
+            db.set_dot(seen, address, place, key, Some(dot));
+        }
+        found.is_some()
     }
 
     /// Makes changes that count as no look-up, and for which expired keys exist. With `is_hidden` no watcher hears of them.

@@ -58,6 +58,11 @@ struct Candidate {
 pub struct Pool(Vec<Candidate>);
 
 impl Pool {
+    /// Takes the database and the key of the best candidate.
+    pub(crate) fn pop(&mut self) -> Option<(usize, Box<[u8]>)> {
+        self.0.pop().map(|best| (best.db, best.key))
+    }
+
     fn offer(&mut self, idleness: u64, db: usize, key: &[u8]) {
         let at = self.0.partition_point(|other| other.idleness < idleness);
         // Keys mostly differ at their ends.
@@ -138,25 +143,28 @@ impl Keyspace {
         now: u64,
         pool: &mut Pool,
     ) -> Option<(usize, Box<[u8]>)> {
-        for db in 0..self.dbs.len() {
+        self.draw_all(policy, samples, now, pool);
+        std::iter::from_fn(|| pool.pop()).find(|(db, key)| self.evict_key(policy, *db, key))
+    }
+
+    /// Draws some keys of each database.
+    pub(crate) fn draw_all(&mut self, policy: Policy, samples: usize, now: u64, pool: &mut Pool) {
+        for db in 0..self.databases {
             self.draw(policy, samples, At { db, now }, pool);
         }
-        while let Some(Candidate { db, key, .. }) = pool.0.pop() {
-            let Some((address, place, entry)) = self.locate(db, &key) else { continue };
-            if (policy.volatile && entry.expire_at == 0)
-                || (self.staged.is_some() && self.is_staged(self.groups.slot(&key)))
-            {
-                continue;
-            }
-            self.watches.mark(db, &key, Change::Removed);
-            if let Some((found, seen)) = self.writable(db)
-                && let Some(gone) = found.remove(seen, address, place)
-            {
-                self.freer.value(gone.object, self.freer.lazily.eviction);
-                return Some((db, key));
-            }
+    }
+
+    /// Removes a key if the policy allows it, and returns whether it has.
+    pub(crate) fn evict_key(&mut self, policy: Policy, db: usize, key: &[u8]) -> bool {
+        let Some((address, place, entry)) = self.locate(db, key) else { return false };
+        if (policy.volatile && entry.expire_at == 0)
+            || (self.staged.is_some() && self.is_staged(self.groups.slot(key)))
+        {
+            return false;
         }
-        None
+        self.watches.mark(db, key, Change::Removed);
+        let gone = self.writable(db).and_then(|(found, seen)| found.remove(seen, address, place));
+        gone.map(|gone| self.freer.value(gone.object, self.freer.lazily.eviction)).is_some()
     }
 
     fn draw(&mut self, policy: Policy, samples: usize, at: At, pool: &mut Pool) {
@@ -168,6 +176,9 @@ impl Keyspace {
             let Some(entry) = db.sample(&mut random, policy.volatile, self.staged.as_deref()) else {
                 continue;
             };
+            if self.is_active() && !entry.value.string().is_some_and(kv_crdt::is_evictable) {
+                continue;
+            }
             let idleness = match policy.by {
                 By::Use => tracking.idleness(entry.access, at.now),
                 By::Expiry => u64::MAX - entry.expire_at,

@@ -9,6 +9,8 @@ use super::Keyspace;
 pub struct SlotSizes<'a> {
     keyspace: &'a Keyspace,
     used: Vec<usize>,
+    /// The same for the hidden databases of an active-active site.
+    hidden: Vec<usize>,
 }
 
 impl Keyspace {
@@ -20,7 +22,8 @@ impl Keyspace {
     /// The sizes of slots over all databases.
     #[must_use]
     pub fn slot_sizes(&self) -> SlotSizes<'_> {
-        SlotSizes { keyspace: self, used: self.used_databases().collect() }
+        let hidden = (self.databases()..self.stored_databases()).filter(|db| self.len(*db) > 0).collect();
+        SlotSizes { keyspace: self, used: self.used_databases().collect(), hidden }
     }
 }
 
@@ -39,8 +42,7 @@ impl SlotSizes<'_> {
     /// Bytes that the keys and values of a slot take, in memory and on disk.
     #[must_use]
     pub fn memory(&self, slot: Slot) -> usize {
-        self.used
-            .iter()
+        (self.used.iter().chain(&self.hidden))
             .map(|db| self.keyspace.slot_memory(*db, slot) + self.keyspace.slot_cold_bytes(*db, slot))
             .sum()
     }

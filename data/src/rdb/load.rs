@@ -81,7 +81,10 @@ pub fn load_after(
         }
         Found::Contexts(_, contexts) => {
             let active = loader.keyspace.active_mut();
-            contexts.into_iter().for_each(|(slot, context)| active.set_context(slot, context));
+            for (slot, (context, absent)) in contexts {
+                active.set_context(slot, context);
+                active.set_absent(slot, absent.unwrap_or_default());
+            }
             Ok(())
         }
         Found::Dot(dot) => {

@@ -4,8 +4,7 @@ use std::io::BufRead;
 use std::sync::Arc;
 
 use kv_core::id::Epoch;
-use kv_core::slot::Slot;
-use kv_crdt::{Context, Dot, Wire};
+use kv_crdt::{Dot, Wire};
 
 use super::source::Source;
 use super::{
@@ -86,7 +85,7 @@ pub(super) const NO_DISK: RdbErrorKind =
 pub(super) enum Found<'a> {
     Item(Item<'a>),
     /// The snapshot is of an active-active site, whose clients see this many databases.
-    Contexts(usize, Vec<(Slot, Context)>),
+    Contexts(usize, Vec<crate::keyspace::StoredSlot>),
     /// The dot of the next item.
     Dot(Dot),
     Segment {

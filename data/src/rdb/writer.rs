@@ -192,9 +192,8 @@ impl RdbWriter {
         let mut writer = Self::begin(aux, keyspace.tracking())
             .in_dialect(keyspace.dialect(), keyspace.has_expiring_fields());
         if let Some(active) = keyspace.active() {
-            let contexts: Vec<_> = active.contexts().map(|(slot, context)| (slot, context.clone())).collect();
             writer.out.bytes.push(opcode::CONTEXTS);
-            writer.out.plain_string(&(keyspace.databases(), contexts).encode());
+            writer.out.plain_string(&(keyspace.databases(), active.slots()).encode());
         }
         writer
     }

@@ -23,7 +23,8 @@ pub struct Master<'a>(pub &'a Process, pub u16);
 impl Master<'_> {
     /// Sends the words of a command, the cluster and the shard, and further arguments.
     pub fn ask<T: FromRedisValue>(self, command: &str, args: &[&[u8]]) -> RedisResult<T> {
-        let client = redis::Client::open(format!("redis://kv-operator:secret@127.0.0.1:{}/", self.0.port))?;
+        let login = if command.starts_with("KV") { "kv-operator:secret@" } else { "" };
+        let client = redis::Client::open(format!("redis://{login}127.0.0.1:{}/", self.0.port))?;
         let mut request = redis::Cmd::new();
         request.arg(command.split(' ').collect::<Vec<_>>()).arg("uid").arg(self.1);
         args.iter().for_each(|arg| _ = request.arg(*arg));

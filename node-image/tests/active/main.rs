@@ -3,6 +3,7 @@
 
 #[path = "../commands/mod.rs"]
 mod commands;
+mod eviction;
 mod link;
 mod nodes;
 mod random;

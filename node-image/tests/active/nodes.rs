@@ -2,7 +2,7 @@
 
 use kv_core::id::Epoch;
 use kv_core::slot::SlotSet;
-use kv_crdt::protocol::{Conflict, Heard};
+use kv_crdt::protocol::Conflict;
 
 use crate::link::{Master, join};
 use crate::support::content::{assert_same, content};
@@ -194,27 +194,69 @@ fn a_move_takes_the_atoms_along_and_deletes_nothing_elsewhere() {
 }
 
 #[test]
-fn expired_keys_and_records_go_once_the_other_site_was_heard() {
+fn expired_keys_and_records_go_once_the_other_site_has_had_its_turn() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    let has_records = |site: Master<'_>| site.0.info("kv_site_deletion_records_bytes") != "0";
     run(b.0, "INCR n");
     a.catch_up(b);
     run(a.0, "DEL n; SET k v PX 1");
     until("the key is hidden", || get(a.0, "k").is_none());
-    assert!(a.0.report().keys == 1 && a.0.info("kv_site_deletion_records_bytes") != "0");
-    let heard = Heard { sites: [("us".to_owned(), u64::MAX)].into(), settled_ms: u64::MAX };
-    a.ask::<()>("KV SITE HEARD", &[a.state().term.as_bytes(), &serde_json::to_vec(&heard).unwrap()]).unwrap();
-    until("both are gone", || a.0.report().keys == 0 && a.0.info("kv_site_deletion_records_bytes") == "0");
+    assert!(a.0.report().keys == 1 && has_records(a));
+    let heard = serde_json::json!({"sites": {"us": u64::MAX}}).to_string();
+    a.ask::<()>("KV SITE HEARD", &[a.state().term.as_bytes(), heard.as_bytes()]).unwrap();
+    until("the key is gone", || a.0.report().keys == 0);
     b.catch_up(a);
-    assert_eq!(b.0.report().keys, 0);
+    until("the site that has counted forgets the record", || !has_records(b));
+    a.catch_up(b);
+    assert!(b.0.report().keys == 0 && !has_records(a));
 }
 
 #[test]
-fn a_full_site_evicts_nothing_but_does_not_wait_for_others() {
-    let eu = site("eu", &["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru"], 0);
-    let (node, value) = (eu.master(), "v".repeat(100_000));
-    let () = node.run(&["SET", "brief", "v", "PX", "1"]).unwrap();
-    let written = (0..100).take_while(|n| node.run::<()>(&["SET", &n.to_string(), &value]).is_ok()).count();
-    assert!(written < 100 && node.info("evicted_keys") == "0");
-    until("the expired key is removed", || node.report().keys == written as u64);
+fn a_full_site_evicts_for_itself_and_its_replica() {
+    let args = ["--maxmemory", "6mb", "--maxmemory-policy", "allkeys-lru"];
+    let (eu, us) = (site("eu", &args, 1), site("us", &[], 0));
+    let (a, b, value) = (Master(eu.master(), 0), Master(us.master(), 0), "v".repeat(50_000));
+    run(a.0, "INCR counter; HSET hash f v");
+    b.catch_up(a);
+    let keys: Vec<_> = (0..160).map(|n| format!("{{{}}}{n}", n % 4)).collect();
+    for (n, key) in keys.iter().enumerate() {
+        let (from, to) = if n % 2 == 0 { (a, b) } else { (b, a) };
+        let start = from.state().status.head.end;
+        let () = from.0.run(&["SET", key, &value]).unwrap();
+        assert!(to.follow(from, start).is_empty());
+    }
+    assert_eq!((b.catch_up(a), b.0.report().keys), (0, 162));
+    assert!(a.0.info("evicted_keys") != "0" && get(a.0, "counter").is_some());
+    until("the replica has evicted the same", || eu.nodes[1].report().keys == a.0.report().keys);
+    let (evicted, start) =
+        (keys.iter().find(|key| get(a.0, key).is_none()).unwrap(), a.state().status.head.end);
+    assert_eq!(a.0.run::<u64>(&["DEL", evicted]).unwrap(), 0);
+    b.follow(a, start);
+    assert_eq!((get(b.0, evicted), b.0.report().keys), (None, 161));
+}
+
+#[test]
+fn a_value_that_may_have_lost_against_an_evicted_one_is_evicted() {
+    let (eu, us) = (site("eu", &["--maxmemory-policy", "allkeys-lru"], 0), site("us", &[], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    run(b.0, "SET k earlier");
+    let written = b.state().status.now_ms;
+    until("time has passed", || a.state().status.now_ms > written);
+    run(a.0, "SET k later");
+    b.catch_up(a);
+    for limit in ["1", "0"] {
+        let () = a.0.run(&["CONFIG", "SET", "maxmemory", limit]).unwrap();
+        until("the key is evicted", || get(a.0, "k").is_none());
+    }
+    a.catch_up(b);
+    assert_eq!((get(a.0, "k"), get(b.0, "k")), (None, Some("later".into())));
+}
+
+#[test]
+fn a_slot_of_more_than_64_mb_merges() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    run(eu.master(), "SETRANGE k 70000000 v");
+    Master(us.master(), 0).catch_up(Master(eu.master(), 0));
+    assert_eq!(us.master().run::<u64>(&["STRLEN", "k"]).unwrap(), 70_000_001);
 }

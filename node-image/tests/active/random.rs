@@ -124,7 +124,7 @@ fn move_slots(site: &mut Site, commands: &mut Commands) {
     let mut begun = BTreeSet::<Slot>::new();
     while let Some(slot) = site.slots().into_iter().find(|slot| !begun.contains(slot)) {
         let (mut walk, mut updates) = (Walk::default(), Updates::default());
-        updates.push_context(slot, active::context(&site.keyspace, slot));
+        updates.push_slot(&site.keyspace, slot);
         begun.insert(slot);
         while walk.send(&site.keyspace, slot, &mut updates).is_some() || !updates.is_empty() {
             target.apply_all(&std::mem::take(&mut updates));

@@ -45,6 +45,13 @@ fn writes_that_did_not_know_of_each_other() {
         ("HINCRBY k f 10", "HINCRBY k f 1", "HINCRBY k f 2", "HGET k f", "13"),
         ("HINCRBY k f 10", "HINCRBY k f 1", "DEL k", "HGET k f", "1"),
         ("SADD k a b", "SADD k a", "SREM k a b", "SMEMBERS k", "*[a]"),
+        ("HSET k f 1", "HSET k f 1", "HDEL k f", "HGET k f", "1"),
+        ("ZADD k 1 m", "ZADD k 1 m", "ZREM k m", "ZSCORE k m", "1"),
+        ("SET k v", "SET k v", "DEL k", "GET k", "v"),
+        ("SET k v PX 50", "PERSIST k", "DEL k", "EXISTS k", ":0"),
+        ("SET k v", "EXPIRE k 100", "DEL k", "SADD k m; TTL k", ":-1"),
+        ("INCR k; PEXPIRE k 50", "INCR k", "DEL k", "EXISTS k", ":0"),
+        ("HSET k f 1; PEXPIRE k 50; HSET k g 1", "HSET k h 1", "HDEL k f", "EXISTS k", ":0"),
         ("ZADD k 1 m", "ZADD k 5 m", "ZADD k 3 m", "ZSCORE k m", "3"),
         ("ZADD k 1 m", "ZINCRBY k 0.5 m", "ZADD k INCR 2 m", "ZSCORE k m", "3.5"),
         ("ZADD k 7 m", "ZINCRBY k 2 m", "ZREM k m", "ZSCORE k m", "2"),
@@ -61,6 +68,7 @@ fn writes_that_did_not_know_of_each_other() {
     for (both, earlier, later, read, expected) in cases {
         for by_copies in [false, true] {
             for mut site in apart(both, earlier, later, by_copies) {
+                site.now += 100;
                 assert_eq!(site.run(read), expected, "{both} | {earlier} | {later}, by copies: {by_copies}");
             }
         }
@@ -77,6 +85,18 @@ fn a_write_wins_against_those_that_it_knew_of_whatever_the_clocks_say() {
     heal(&mut sites, false);
     assert_eq!(["GET k", "HGET h f", "TTL h"].map(|read| sites[2].run(read)), ["second", "second", ":-1"]);
     assert!(sites.iter().all(|site| active::conflicts_total(&site.keyspace) == 0));
+}
+
+#[test]
+fn a_restarted_site_writes_later_than_all_that_it_has() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2), Site::new(2, 3)];
+    sites[0].now += 3_600_000;
+    sites[0].run("SET other v");
+    heal(&mut sites, false);
+    sites[1].restart();
+    sites[1].run("SET k later");
+    let slot = sites[1].keyspace.groups().slot(b"k");
+    assert!(active::context(&sites[1].keyspace, slot).latest() >> 16 > START_MS + 3_600_000);
 }
 
 #[test]
@@ -119,6 +139,8 @@ fn what_does_not_merge_is_written_at_the_primary_only() {
         assert!(sites[0].run(line).contains("is not available in an active-active cluster"), "{line}");
     }
     assert_eq!(sites[1].atoms(), before);
+    sites[0].writer.awaits_primary = true;
+    assert!(["RPUSH l b", "SET l v"].iter().all(|line| sites[0].run(line).starts_with("-TRYAGAIN")));
     heal(&mut sites, false);
 }
 
@@ -189,20 +211,22 @@ fn a_string_takes_at_most_16_bytes_more() {
     for (form, most) in [
         ("SET # value-of-16-byte", 16.0),
         ("SET # value-of-16-byte EX 1000", 16.0),
-        ("INCR #", 80.0),
+        ("SET # value-of-16-byte; EXPIRE # 1000", 100.0),
+        ("INCR #", 100.0),
         ("HSET # a 1 b 2 c 3", 400.0),
     ] {
         let (mut site, mut plain) = (Site::new(0, 1), Node::new(ExpiryMode::Delete, Protocol::Resp2, 1));
         for n in 0..KEYS {
             // With few slots there are as many keys in each as in a shard with millions.
-            let argv: Vec<_> =
-                form.replace('#', &format!("{{{}}}key:{n:07}", n % 500)).split(' ').map(Vec::from).collect();
-            assert_eq!(site.execute(&argv), plain.execute(&argv, START_MS).0);
+            for line in form.replace('#', &format!("{{{}}}key:{n:07}", n % 500)).split("; ") {
+                let argv: Vec<_> = line.split(' ').map(Vec::from).collect();
+                assert_eq!(site.execute(&argv), plain.execute(&argv, START_MS).0);
+            }
             site.stream.clear();
         }
         let contexts = Site::new(0, 1).with(false, |_, ctx| {
             let mut updates = active::Updates::default();
-            updates.push_context(16_383, Default::default());
+            updates.push_slot(ctx.keyspace, 16_383);
             updates.iter().for_each(|(key, update)| active::apply(ctx, key, update).unwrap());
             ctx.keyspace.used_memory()
         });
@@ -222,7 +246,7 @@ fn the_docs_name_each_command_that_writes() {
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
         let start = match row.details.merge {
             None => continue,
-            Some(Merge::Whole | Merge::Payload | Merge::Edit) => "| whole value |",
+            Some(Merge::Whole | Merge::Set | Merge::Payload | Merge::Edit) => "| whole value |",
             Some(Merge::Counter) => "| counter |",
             Some(Merge::Expiry) => "| expiry |",
             Some(Merge::Elements(_) | Merge::Taken) => "| by element |",

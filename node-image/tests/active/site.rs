@@ -6,7 +6,7 @@ use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
 use kv_data::active::{self, Updates};
 use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
-use kv_data::keyspace::{ExpiryMode, Keyspace};
+use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::rdb::{self, Aux, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply as Writer};
 
@@ -127,11 +127,18 @@ impl Site {
     /// Removes what has expired, and the records of removals from before a time.
     pub fn tidy(&mut self, before_ms: u64) {
         let slots = SlotSet::all();
+        self.writer.heard_ms = before_ms;
         self.with(false, |site, ctx| {
             while !site.expire(ctx, &slots, before_ms, 1000).round {}
             site.sweep_resets(ctx, &slots, before_ms, usize::MAX);
             site.sweep_expiries(ctx, &slots, usize::MAX);
         });
+    }
+
+    /// Evicts a key, and returns whether that may be.
+    pub fn evict(&mut self, key: &[u8]) -> bool {
+        let policy = Policy::named("allkeys-random").unwrap();
+        self.with(false, |site, ctx| site.evict_key(ctx.keyspace, policy, 0, key)).0
     }
 
     /// A replica that has so many updates of this site's stream, and now leads.
@@ -152,7 +159,7 @@ impl Site {
         }
         writer.finish();
         let mut finisher = Finisher::new(Format::default());
-        let bytes = [finisher.finish(writer.take(), false), finisher.end()].concat();
+        let bytes = [finisher.finish(writer.take(), false), finisher.end().to_vec()].concat();
         self.keyspace = rdb::load(bytes.as_slice(), Keyspace::new(DATABASES)).unwrap().keyspace;
     }
 
@@ -171,7 +178,7 @@ impl Site {
                 true => format!("{} {:?} {:?}", one.db, one.key, one.atom.dot),
                 false => format!("{one:?}"),
             });
-            atoms.chain([format!("{} {:?}", copy.slot, copy.context)])
+            atoms.chain([format!("{} {:?}", copy.slot, copy.context.last_dots())])
         });
         lines.collect()
     }

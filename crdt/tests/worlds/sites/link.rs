@@ -121,6 +121,7 @@ impl<M: Master> World<M> {
     /// Gives a transaction to the master of its slot, and returns whether the slot is behind.
     fn offer(&mut self, site: usize, slot: Slot, updates: &Rc<Updates>, write: Writes) -> bool {
         let shard = self.owner(site, slot);
+        let lacked = self.has(site, shard, slot).evicted;
         let (now, own) = (self.now(site, shard), &mut self.sites[site].shards[shard]);
         let has = own.has[usize::from(slot)];
         let (mut applied, mut is_behind) = (0, false);
@@ -141,6 +142,7 @@ impl<M: Master> World<M> {
             let past = self.oracles[usize::from(slot)].past(write);
             assert!(past & !has == 0, "a write is applied before one that it knew of");
             self.gain(site, Entry { slot, updates: Some(updates.clone()), write, has: has | write });
+            assert!(self.has(site, shard, slot).evicted & !lacked == 0, "an eviction spreads by the stream");
         }
         is_behind
     }

@@ -56,7 +56,7 @@ pub struct View<V = Vec<u8>> {
     pub values: [Option<V>; ELEMENTS.len()],
 }
 
-/// The data of a shard. What `write`, `expire` and `forget` return is applied already.
+/// The data of a shard. What `write`, `evict`, `expire` and `forget` return is applied already.
 pub trait Master {
     /// Without data. The seed decides its origins.
     fn new(seed: u64) -> Self;
@@ -64,7 +64,9 @@ pub trait Master {
     fn context(&self, slot: Slot) -> Context;
     /// Runs a command that has an effect.
     fn write(&mut self, key: Key, command: &Command, now: u64) -> Updates;
-    /// Removes the keys that have expired, and times to live that have no key.
+    /// Evicts a key, if its type allows that.
+    fn evict(&mut self, key: Key) -> Updates;
+    /// Removes the keys that have expired, and removes or evicts times to live that have no key.
     fn expire(&mut self, now: u64) -> Updates;
     /// Removes the [spent](kv_crdt::Register::spent_resets) records of removals.
     fn forget(&mut self, now: u64, before_ms: u64) -> Updates;

@@ -10,6 +10,14 @@ use super::{Command, ELEMENTS, KEYS, Key, View};
 /// Some writes of one slot, a bit for each.
 pub type Writes = u128;
 
+/// The writes that a site has.
+#[derive(Clone, Copy, Debug)]
+pub struct Has {
+    pub all: Writes,
+    /// Those of them that some site has evicted, and that this one lacks though they still count.
+    pub evicted: Writes,
+}
+
 fn each(mut writes: Writes) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let next = (writes != 0).then(|| writes.trailing_zeros() as usize);
@@ -51,12 +59,19 @@ pub struct Oracle {
     of_key: [Writes; KEYS.len()],
     /// The increments whose removal was older than the bound when a site forgot records.
     beyond_bound: Writes,
+    /// What any site has evicted.
+    evicted: Writes,
 }
 
 impl Oracle {
     /// How many more writes it can take.
     pub fn room(&self) -> usize {
         Writes::BITS as usize - self.writes.len()
+    }
+
+    /// The writes to a key.
+    pub fn of(&self, key: Key) -> Writes {
+        self.of_key[key]
     }
 
     fn those(&self, among: Writes, is_wanted: impl Fn(&Write) -> bool) -> Writes {
@@ -72,6 +87,33 @@ impl Oracle {
         let all = has & self.of_key[key];
         let ended = self.all(all).fold(0, |ended, write| ended | write.ends);
         self.those(all & !ended, |write| !matches!(write.effect, Effect::Removal))
+    }
+
+    /// A site that has these writes evicts a key.
+    pub fn evict(&mut self, has: Has, key: Key) {
+        let live = self.live(has.all, key) & !has.evicted;
+        let may_go = |write: &Write| match &write.effect {
+            Effect::Value { text, is_list: false, .. } => {
+                write.place.0 == Kind::Whole && text.starts_with('v')
+            }
+            effect => matches!(effect, Effect::Expiry(_)),
+        };
+        assert!(self.all(live).all(may_go), "what is evicted is no string, or a number");
+        self.evicted |= live;
+    }
+
+    /// Whether any site has evicted the write with this dot.
+    pub fn is_evicted(&self, dot: Dot) -> bool {
+        self.all(self.evicted).any(|write| write.dot == dot)
+    }
+
+    /// What a site has, by its writes and the dots of its atoms.
+    pub fn has(&self, all: Writes, dots: impl FnOnce() -> Vec<Dot>) -> Has {
+        if all & self.evicted == 0 {
+            return Has { all, evicted: 0 };
+        }
+        let (dots, live) = (dots(), (0..KEYS.len()).fold(0, |live, key| live | self.live(all, key)));
+        Has { all, evicted: self.those(live & self.evicted, |write| !dots.contains(&write.dot)) }
     }
 
     fn winner(&self, live: Writes, place: (Kind, usize)) -> Option<&Write> {
@@ -104,8 +146,8 @@ impl Oracle {
         Some(Expected::Sum(least..=most))
     }
 
-    pub fn view(&self, has: Writes, key: Key) -> Option<View<Expected<'_>>> {
-        let live = self.live(has, key);
+    pub fn view(&self, has: Has, key: Key) -> Option<View<Expected<'_>>> {
+        let live = self.live(has.all, key) & !has.evicted;
         let order = [Kind::Whole, Kind::Hash, Kind::Set, Kind::SortedSet];
         let kind = order.into_iter().find(|kind| self.all(live).any(|write| write.place.0 == *kind))?;
         let whole = self.winner(live, (Kind::Whole, 0));
@@ -115,19 +157,19 @@ impl Oracle {
             _ => 0,
         };
         let is_list = whole.is_some_and(|write| matches!(write.effect, Effect::Value { is_list: true, .. }));
-        let values = std::array::from_fn(|element| self.value(has, live, (kind, element)));
+        let values = std::array::from_fn(|element| self.value(has.all, live, (kind, element)));
         Some(View { kind, is_list, expire_at, values })
     }
 
-    fn unexpired(&self, has: Writes, key: Key, now: u64) -> Option<View<Expected<'_>>> {
+    fn unexpired(&self, has: Has, key: Key, now: u64) -> Option<View<Expected<'_>>> {
         self.view(has, key).filter(|view| view.expire_at == 0 || view.expire_at >= now)
     }
 
     /// Whether a command succeeds, and writes.
-    pub fn has_effect(&self, has: Writes, key: Key, command: &Command, now: u64) -> bool {
+    pub fn has_effect(&self, has: Has, key: Key, command: &Command, now: u64) -> bool {
         let Some(view) = self.unexpired(has, key, now) else {
             return match command {
-                Command::Delete => self.view(has, key).is_some(),
+                Command::Delete => self.view(has, key).is_some() || has.evicted & self.of_key[key] != 0,
                 Command::Remove(..) | Command::Expire(_) => false,
                 _ => true,
             };
@@ -146,18 +188,23 @@ impl Oracle {
     }
 
     /// Whether nothing of a key is left that a client could see.
-    pub fn is_over(&self, has: Writes, key: Key, now: u64) -> bool {
+    pub fn is_over(&self, has: Has, key: Key, now: u64) -> bool {
         self.unexpired(has, key, now).is_none()
     }
 
     /// Takes note of a command that [has an effect](Self::has_effect), and returns it.
-    pub fn write(&mut self, has: Writes, key: Key, command: &Command, now: u64, dot: Dot) -> Writes {
-        assert!(self.all(has).all(|seen| seen.dot < dot), "a write is not later than one that it knew of");
-        let (live, view) = (self.live(has, key), self.unexpired(has, key, now));
+    pub fn write(&mut self, has: Has, key: Key, command: &Command, now: u64, dot: Dot) -> Writes {
+        assert!(
+            self.all(has.all).all(|seen| seen.dot < dot),
+            "a write is not later than one that it knew of"
+        );
+        let (live, view) = (self.live(has.all, key), self.unexpired(has, key, now));
         let shown = view.as_ref().map(|view| view.kind);
+        // A write to a part of a key that is there does not reach what was evicted.
+        let seen = if shown.is_some() { live & !has.evicted } else { live };
         let hidden =
-            self.those(live, |it| shown.is_none_or(|kind| ![kind, Kind::Expiry].contains(&it.place.0)));
-        let at = |place| hidden | self.those(live, |write| write.place == place);
+            self.those(seen, |it| shown.is_none_or(|kind| ![kind, Kind::Expiry].contains(&it.place.0)));
+        let at = |place| hidden | self.those(seen, |write| write.place == place);
         let value = |text: &str, is_list, expire_at| Effect::Value { text: text.into(), is_list, expire_at };
         let (whole, expiry) = ((Kind::Whole, 0), (Kind::Expiry, 0));
         let (place, effect, ends) = match (command, &view) {
@@ -178,7 +225,7 @@ impl Oracle {
             (&Command::Expire(time), _) => (expiry, Effect::Expiry(time), at(expiry)),
         };
         let bit = 1 << self.writes.len();
-        self.writes.push(Write { key, place, effect, dot, past: has, ends });
+        self.writes.push(Write { key, place, effect, dot, past: has.all, ends });
         self.of_key[key] |= bit;
         bit
     }
@@ -195,7 +242,7 @@ impl Oracle {
     }
 
     /// Fails unless a site with these writes shows what it should.
-    pub fn check(&self, has: Writes, key: Key, shown: Option<&View>) {
+    pub fn check(&self, has: Has, key: Key, shown: Option<&View>) {
         let expected = self.view(has, key);
         let fault = match (&expected, shown) {
             (None, None) => None,

@@ -10,7 +10,7 @@ use kv_crdt::protocol::MOST_SITES;
 use kv_crdt::{Dot, Kind, Missing, Update, Wire};
 
 use super::link::Link;
-use super::oracle::{Oracle, Writes};
+use super::oracle::{Has, Oracle, Writes};
 use super::{Command, ELEMENTS, KEYS, Key, Master, SLOTS, Updates, slot_of};
 
 pub const HOUR: u64 = 3_600_000;
@@ -26,6 +26,7 @@ pub enum Event {
     Write,
     Merge,
     Expiry,
+    Eviction,
     Forgetting,
     Partition,
     Failover,
@@ -36,9 +37,11 @@ pub enum Event {
 }
 
 impl Event {
-    pub const ALL: [Self; 9] = {
-        use Event::{Expiry, Failover, Forgetting, Membership, Merge, Move, Partition, Return, Write};
-        [Write, Merge, Expiry, Forgetting, Partition, Failover, Return, Move, Membership]
+    pub const ALL: [Self; 10] = {
+        use Event::{
+            Eviction, Expiry, Failover, Forgetting, Membership, Merge, Move, Partition, Return, Write,
+        };
+        [Write, Merge, Expiry, Eviction, Forgetting, Partition, Failover, Return, Move, Membership]
     };
 }
 
@@ -89,6 +92,7 @@ pub struct Mix {
     pub most_skew: i64,
     /// Sites stay apart for longer than the bound, or have no room for records of removals.
     pub passes_bound: bool,
+    evicts: bool,
 }
 
 pub struct World<M> {
@@ -121,13 +125,22 @@ impl<M: Master> World<M> {
         let mut random = Rng::with_seed(seed);
         let mut kinds = some(&mut random, &Kind::VALUES);
         kinds.truncate(random.usize(1..=4));
+        let evicts = random.u8(..4) == 0;
+        if evicts {
+            kinds.extend([Kind::Whole; 3]);
+        }
         let mix = Mix {
             keys: random.usize(1..=KEYS.len()),
             kinds,
-            commands: [vec![0, 3], some(&mut random, &[0, 0, 1, 1, 2, 3, 4, 5])].concat(),
+            commands: [
+                if evicts { vec![1, 1, 1, 3] } else { vec![0, 3] },
+                some(&mut random, &[0, 0, 1, 1, 2, 3, 4, 5]),
+            ]
+            .concat(),
             faults: some(&mut random, &[0, 0, 1, 1, 2, 2, 3, 4, 5]),
             most_skew: [0, 20, HOUR, HOUR, 2 * BOUND][random.usize(..5)].cast_signed(),
             passes_bound: random.u8(..5) == 0,
+            evicts,
         };
         let mut world = Self {
             random,
@@ -163,6 +176,7 @@ impl<M: Master> World<M> {
                 Some(7..10) if self.oracles.iter().all(|oracle| oracle.room() > 16) => {
                     self.expire(site, shard)
                 }
+                Some(12..) if self.mix.evicts => self.evict(site),
                 Some(10) if self.mix.passes_bound => self.forget(site, shard, 0, false),
                 _ => self.forget(site, shard, BOUND, false),
             }
@@ -197,10 +211,21 @@ impl<M: Master> World<M> {
         self.check(site, shard, slot);
     }
 
+    /// What a shard has of a slot, if it has these writes.
+    fn has_with(&self, site: usize, shard: usize, slot: Slot, writes: Writes) -> Has {
+        let atoms = || self.sites[site].shards[shard].master.atoms(slot);
+        self.oracles[usize::from(slot)].has(writes, || atoms().iter().map(|it| it.atom.dot).collect())
+    }
+
+    pub fn has(&self, site: usize, shard: usize, slot: Slot) -> Has {
+        self.has_with(site, shard, slot, self.sites[site].shards[shard].has[usize::from(slot)])
+    }
+
     pub fn check(&mut self, site: usize, shard: usize, slot: Slot) {
+        let has = self.has(site, shard, slot);
         let (shard, at) = (&mut self.sites[site].shards[shard], usize::from(slot));
         for key in (0..self.mix.keys).filter(|key| slot_of(*key) == slot) {
-            self.oracles[at].check(shard.has[at], key, shard.master.view(key).as_ref());
+            self.oracles[at].check(has, key, shard.master.view(key).as_ref());
         }
     }
 
@@ -211,7 +236,9 @@ impl<M: Master> World<M> {
         let expire_at = [0, now + random.u64(1..40), now + 2 * HOUR][random.usize(..3)];
         let text = match kind {
             Kind::Set => String::new(),
-            Kind::Whole | Kind::Hash if random.u8(..4) == 0 => format!("v{}", random.u16(..)),
+            Kind::Whole | Kind::Hash if random.u8(..4) < if self.mix.evicts { 3 } else { 1 } => {
+                format!("v{}", random.u16(..))
+            }
             _ => (100_000 * random.u32(..100)).to_string(),
         };
         match (self.mix.commands[random.usize(..self.mix.commands.len())], kind) {
@@ -230,40 +257,68 @@ impl<M: Master> World<M> {
         let key = self.random.usize(..self.mix.keys);
         let shard = self.owner(site, slot_of(key));
         let (slot, now) = (usize::from(slot_of(key)), self.now(site, shard));
-        let (command, has) = (self.command(now), self.sites[site].shards[shard].has[slot]);
+        let (command, has) = (self.command(now), self.has(site, shard, slot_of(key)));
         if self.oracles[slot].room() > 32 && self.oracles[slot].has_effect(has, key, &command, now) {
             self.tell(format_args!("site {site} at {now}: key {key} {command:?}"));
             let updates = self.sites[site].shards[shard].master.write(key, &command, now);
             self.count(Event::Write);
-            self.wrote(site, shard, &command, updates);
+            self.wrote(site, shard, has, &command, updates);
         }
     }
 
-    fn wrote(&mut self, site: usize, shard: usize, command: &Command, updates: Updates) {
+    fn evict(&mut self, site: usize) {
+        let key = self.random.usize(..self.mix.keys);
+        let shard = self.owner(site, slot_of(key));
+        let has = self.has(site, shard, slot_of(key));
+        for (key, update) in self.sites[site].shards[shard].master.evict(key) {
+            self.evicted(site, shard, has, key, update);
+            self.check(site, shard, slot_of(key));
+        }
+    }
+
+    fn evicted(&mut self, site: usize, shard: usize, has: Has, key: Key, update: Vec<u8>) {
+        self.tell(format_args!("site {site} evicts key {key}"));
+        self.count(Event::Eviction);
+        assert!(Update::route(&update).is_none(), "an eviction leaves its site");
+        self.oracles[usize::from(slot_of(key))].evict(has, key);
+        let updates = Some(vec![(key, update)].into());
+        self.sites[site].shards[shard].push(Entry { slot: slot_of(key), updates, write: 0, has: has.all });
+    }
+
+    /// Takes note of a write by a shard that had `has`.
+    fn wrote(&mut self, site: usize, shard: usize, has: Has, command: &Command, updates: Updates) {
         let (dot, now, key) = (last_dot(&updates), self.now(site, shard), updates[0].0);
         self.latest = self.latest.max(now);
         assert!((now..=self.latest).contains(&dot.unix_ms()), "a write has a time that no clock has shown");
         let slot = usize::from(slot_of(key));
-        let has = self.sites[site].shards[shard].has[slot];
         let write = self.oracles[slot].write(has, key, command, now, dot);
         self.tell(format_args!("  is write {} of slot {slot}, {dot:?}", write.trailing_zeros()));
         self.sites[site].made[slot] |= write;
-        let entry = Entry { slot: slot_of(key), updates: Some(updates.into()), write, has: has | write };
+        let entry = Entry { slot: slot_of(key), updates: Some(updates.into()), write, has: has.all | write };
+        let after = self.has_with(site, shard, slot_of(key), entry.has);
         let shard = &mut self.sites[site].shards[shard];
-        self.oracles[slot].check(entry.has, key, shard.master.view(key).as_ref());
+        self.oracles[slot].check(after, key, shard.master.view(key).as_ref());
         shard.push(entry);
     }
 
     /// Removes expired keys without waiting to hear from the other sites, as a master does whose memory is full.
     fn expire(&mut self, site: usize, shard: usize) {
         let now = self.now(site, shard);
+        let before = SLOTS.map(|slot| self.has(site, shard, slot));
         for (key, update) in self.sites[site].shards[shard].master.expire(now) {
-            self.tell(format_args!("site {site} at {now}: key {key} expires"));
             let slot = usize::from(slot_of(key));
-            let has = self.sites[site].shards[shard].has[slot];
+            let has = Has { all: self.sites[site].shards[shard].has[slot], ..before[slot] };
             assert!(self.oracles[slot].is_over(has, key, now), "a key is removed before it expires");
+            if Update::route(&update).is_none() {
+                self.evicted(site, shard, has, key, update);
+                continue;
+            }
+            self.tell(format_args!("site {site} at {now}: key {key} expires"));
+            let live =
+                self.oracles[slot].view(has, key).is_some() || has.evicted & self.oracles[slot].of(key) == 0;
+            assert!(live, "an evicted key loses its time to live at the other sites");
             self.count(Event::Expiry);
-            self.wrote(site, shard, &Command::Delete, vec![(key, update)]);
+            self.wrote(site, shard, has, &Command::Delete, vec![(key, update)]);
         }
     }
 
@@ -292,7 +347,7 @@ impl<M: Master> World<M> {
         (0..self.sites.len()).filter(|site| self.sites[*site].is_member)
     }
 
-    /// Heals the links. All sites must then get what any of them holds, and be equal.
+    /// Heals the links. All sites must then get what any of them holds, and be equal but for what was evicted.
     fn converge(&mut self) {
         self.tell(format_args!("the links heal"));
         let has = |world: &Self, site: usize, slot| {
@@ -307,7 +362,8 @@ impl<M: Master> World<M> {
                 let missing = held[usize::from(slot)] & !has(self, site, slot);
                 assert!(missing == 0, "a write that a site held is lost");
                 let master = &self.sites[site].shards[self.owner(site, slot)].master;
-                let state = (master.context(slot), master.atoms(slot));
+                let mut state = (master.context(slot), master.atoms(slot));
+                state.1.retain(|it| !self.oracles[usize::from(slot)].is_evicted(it.atom.dot));
                 match &first {
                     None => first = Some(state),
                     Some(first) => assert!(*first == state, "the sites differ\n{first:#?}\n{state:#?}"),
@@ -337,7 +393,7 @@ impl<M: Master> World<M> {
                 let is_counted = |other: &Missing<'_>| {
                     (&other.key, &other.place) == (key, place) && other.atom.count().is_some()
                 };
-                let is_over = oracle.is_over(shard.has[usize::from(slot)], super::key_of(key), self.time);
+                let is_over = oracle.is_over(self.has(site, owner, slot), super::key_of(key), self.time);
                 let is_needed = !is_over && (atom.reset().is_none() || atoms.iter().any(is_counted));
                 assert!(is_needed, "an atom is kept for ever\n{atom:?}");
             }

@@ -7,6 +7,8 @@ use crate::command::Args;
 pub enum Merge {
     /// Its keys are replaced by what they hold afterwards, or removed.
     Whole,
+    /// As `Whole`, for one key that is left as it is, or is a string or missing afterwards.
+    Set,
     /// As `Whole`, and the value is in a payload.
     Payload,
     /// As `Whole`, for a string that is changed in place. The command travels instead of a long string.

@@ -43,7 +43,8 @@ fn usage(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         .map(|entry| {
             server.keyspace.with_value(&entry, |entry| entry.key.len() + entry.value.memory() + KEY_OVERHEAD)
         })
-        .transpose()?;
+        .transpose()?
+        .map(|bytes| bytes + kv_data::active::hidden_memory(&server.keyspace, at.db, args.at(2)));
     server.reply(key).or_nil(bytes, |reply, bytes| reply.count(bytes));
     Ok(())
 }

@@ -344,7 +344,7 @@ impl Server {
         self.gate.marking_until.is_none() && self.may_signal()
     }
 
-    /// Whether this node may remove keys apart from an admitted write: by expiry, eviction, or at the end of `MIGRATE`. At an
+    /// Whether this node may remove keys apart from an admitted write: by expiry, or at the end of `MIGRATE`. At an
     /// active-active site each removal must be an update.
     #[inline]
     pub(crate) fn may_remove_keys(&self) -> bool {

@@ -172,6 +172,7 @@ impl Server {
         server.start_tiering().map_err(io::Error::other)?;
         notice!("Server initialized");
         service::write_pid(&server.config.settings);
+        server.replication.sites.writer.awaits_primary = server.config.is_managed();
         server.load_or_set_aside().inspect_err(|_| service::end(&server.config.settings))?;
         if server.routing.is_managed() {
             crate::command::restore_shared_directives(&mut server);

@@ -1,6 +1,7 @@
 //! A master of an active-active site: its clients' writes, and its upkeep. [`super::peers`] serves the links.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
 use kv_core::slot::SlotSet;
@@ -17,16 +18,19 @@ use crate::server::{Cause, Server};
 /// For how many milliseconds expired keys and records of removals wait for a site that is away.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 
-/// Records of removals stay for this long after all sites have them, in case a failover there takes something back.
-const SETTLING_MS: u64 = 60_000;
+/// The same for expired keys while memory is short. A site that is in sync lags by less.
+const SHORT_WAIT_MS: u64 = 5000;
 
 /// Records of removals take this fraction of `maxmemory` at most, or without it so many bytes.
 const PART_FOR_RESETS: u64 = 16;
 const MOST_RESETS: u64 = 64 * 1024 * 1024;
 
-/// How many keys one step of a sweep visits, and how many steps follow in a period while they find something.
+/// About how many keys or elements one step of a sweep visits.
 const SWEEP: usize = 100;
-const MOST_SWEEPS: usize = 20;
+
+/// For how long steps follow in a period while they find something: usually, and while the records are beyond their bytes.
+const SWEEP_TIME: Duration = Duration::from_millis(2);
+const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
 /// What a node knows of the active-active sites.
 #[derive(Debug, Default)]
@@ -44,7 +48,7 @@ impl Sites {
     /// Up to when this site has the writes of all others; 0 if that is not known.
     pub(super) fn heard_ms(&self, now: u64) -> u64 {
         let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
-        times.min().unwrap_or(if self.is_wished { now } else { 0 })
+        times.min().unwrap_or(if self.writer.awaits_primary { 0 } else { now })
     }
 }
 
@@ -64,6 +68,7 @@ impl Server {
         sites.readers.retain(|peer, _| sites.peers.contains(peer));
         let is_primary = settings.text(primary) == settings.text(site);
         sites.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
+        sites.writer.awaits_primary = false;
         self.activate();
     }
 
@@ -119,6 +124,15 @@ impl Server {
         Ok(())
     }
 
+    /// Evicts a key that another site has written, and that [may have lost](active::may_have_lost) against an evicted value.
+    pub(super) fn evict_again(&mut self, db: usize, key: &[u8]) {
+        if let Some(policy) = self.tunables.eviction_policy
+            && self.replication.sites.writer.evict_key(&mut self.keyspace, policy, db, key)
+        {
+            self.note_eviction(db, key);
+        }
+    }
+
     /// Applies updates that this node has made, which therefore cannot fail.
     pub(in crate::server) fn take_updates(&mut self, cause: Cause, updates: &Updates) {
         updates.iter().for_each(|(key, update)| _ = self.take_update(cause, key, update));
@@ -126,7 +140,14 @@ impl Server {
 
     /// Does some upkeep in the slots of this shard, and replicates it.
     fn upkeep<R>(&mut self, work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R) -> Option<R> {
-        let slots = &self.routing.config().filter(|_| self.may_originate())?.slots;
+        if !self.may_originate() {
+            return None;
+        }
+        // A node without an operator may have loaded the file of a site.
+        let all = (!self.routing.is_managed()).then(SlotSet::all);
+        let slots = all.as_ref().or_else(|| Some(&self.routing.config()?.slots))?;
+        let (sites, now) = (&mut self.replication.sites, self.clock.unix_ms);
+        sites.writer.heard_ms = sites.heard_ms(now).max(now.saturating_sub(LONGEST_WAIT_MS));
         let (mut void, mut effects) = Default::default();
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,
@@ -146,12 +167,10 @@ impl Server {
 
     /// Removes some expired keys. Another site may have prolonged a key, so it stays hidden until all were heard beyond its time.
     pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
-        let now = self.clock.unix_ms;
-        let heard = self.replication.sites.heard_ms(now).max(now.saturating_sub(LONGEST_WAIT_MS));
         let is_short =
             self.memory_limit().is_some_and(|limit| self.counted_memory() > limit - limit / PART_FOR_RESETS);
-        let before = if is_short { now } else { heard };
-        let found = self.upkeep(|site, ctx, slots| site.expire(ctx, slots, before, budget));
+        let least = if is_short { self.clock.unix_ms.saturating_sub(SHORT_WAIT_MS) } else { 0 };
+        let found = self.upkeep(|site, ctx, slots| site.expire(ctx, slots, site.heard_ms.max(least), budget));
         found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
     }
 
@@ -161,17 +180,18 @@ impl Server {
         if !self.keyspace.is_active() {
             return;
         }
-        let (now, sites) = (self.clock.unix_ms, &self.replication.sites);
-        let settled = if sites.is_wished && sites.peers.is_empty() { now } else { sites.heard.settled_ms };
-        let settled = settled.saturating_sub(SETTLING_MS).max(now.saturating_sub(LONGEST_WAIT_MS));
+        let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
         let most = self.memory_limit().map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
-        for _ in 0..MOST_SWEEPS {
-            let before = if active::resets_memory(&self.keyspace) as u64 > most { u64::MAX } else { settled };
-            if self.upkeep(|site, ctx, slots| site.sweep_resets(ctx, slots, before, SWEEP)).unwrap_or(0) == 0
-            {
+        let began = Instant::now();
+        loop {
+            let is_urgent = active::resets_memory(&self.keyspace) as u64 > most;
+            let (before, time) = if is_urgent { (u64::MAX, URGENT_SWEEP_TIME) } else { (oldest, SWEEP_TIME) };
+            let removed = self.upkeep(|site, ctx, slots| {
+                site.sweep_resets(ctx, slots, before, SWEEP) + site.sweep_expiries(ctx, slots, SWEEP)
+            });
+            if removed.unwrap_or(0) == 0 || began.elapsed() >= time {
                 break;
             }
         }
-        self.upkeep(|site, ctx, slots| site.sweep_expiries(ctx, slots, SWEEP));
     }
 }

@@ -142,7 +142,7 @@ impl Server {
                     Admission::Known => false,
                     Admission::Behind => true,
                     Admission::Apply => server
-                        .take_update(Cause::Client, key, update)
+                        .take_peer_update(key, update)
                         .inspect_err(|why| {
                             warning!("A write of another site fails, so its slot is merged anew: {why}")
                         })
@@ -155,6 +155,13 @@ impl Server {
             });
         });
         outcome.map(|()| behind)
+    }
+
+    fn take_peer_update(&mut self, key: &[u8], update: &[u8]) -> Result<(), String> {
+        let doubtful = active::may_have_lost(&self.keyspace, key, update);
+        self.take_update(Cause::Client, key, update)?;
+        doubtful.into_iter().for_each(|db| self.evict_again(db, key));
+        Ok(())
     }
 
     /// `KV SITE WANTED`.
@@ -179,7 +186,12 @@ impl Server {
             }
             let updates = active::merge(&self.keyspace, &copy)?;
             self.stats.merged_slots += u64::from(!updates.is_empty());
-            self.atomically(|server| server.take_updates(Cause::Client, &updates));
+            let doubt = |(key, update)| Some((active::may_have_lost(&self.keyspace, key, update)?, key));
+            let doubtful: Vec<_> = updates.iter().filter_map(doubt).collect();
+            self.atomically(|server| {
+                server.take_updates(Cause::Client, &updates);
+                doubtful.iter().for_each(|(db, key)| server.evict_again(*db, key));
+            });
         }
         Ok(())
     }
@@ -194,7 +206,7 @@ impl Server {
     /// `KV SITE FUNCTIONS`.
     pub(crate) fn take_functions(&mut self, term: &str, payload: &[u8]) -> CommandResult {
         self.check_term(term)?;
-        if self.replication.sites.writer.primary.is_none() {
+        if self.replication.sites.writer.is_primary() {
             return Err(CommandError::text("ERR this site is the primary, whose functions count"));
         }
         let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];

@@ -94,7 +94,6 @@ impl Server {
         let some_expire = || (0..keyspace.databases()).any(|db| keyspace.expiring_len(db) > 0);
         self.tunables
             .eviction_policy
-            .filter(|_| !keyspace.is_active())
             .is_some_and(|policy| keyspace.total() > 0 && (!policy.volatile || some_expire()))
     }
 
@@ -127,7 +126,12 @@ impl Server {
         }
         let Some(policy) = self.tunables.eviction_policy else { return };
         let (limit, counted) = (self.memory_limit().unwrap_or(u64::MAX), self.counted_memory());
-        if counted <= limit || !self.may_remove_keys() || self.keyspace.tuning().imports || self.can_spill() {
+        if counted <= limit
+            || !self.may_originate()
+            || self.is_standby()
+            || self.keyspace.tuning().imports
+            || self.can_spill()
+        {
             self.storage.eviction.reached = counted;
             return;
         }
@@ -147,17 +151,16 @@ impl Server {
                 break;
             }
             let (samples, now) = (self.tunables.eviction_samples, self.clock.unix_ms);
-            let evicted = self.keyspace.evict(policy, samples, now, &mut self.storage.eviction.pool);
+            let (keyspace, pool) = (&mut self.keyspace, &mut self.storage.eviction.pool);
+            let evicted = match keyspace.is_active() {
+                true => self.replication.sites.writer.evict(keyspace, policy, samples, now, pool),
+                false => keyspace.evict(policy, samples, now, pool),
+            };
             let Some((db, key)) = evicted else {
                 self.storage.eviction.reached = self.counted_memory();
                 return;
             };
-            self.stats.evicted += 1;
-            self.stats.dirty += 1;
-            self.replicate_removal(Cause::Eviction, db, &key, self.tunables.lazily.eviction);
-            if self.tells_events() {
-                self.tell_event(db, &key, (Events::EVICTED, "evicted"), None);
-            }
+            self.note_eviction(db, &key);
             // The key has made room on the disk, too.
             let can_spill = self.is_tiered() && {
                 self.spill_if_behind();
@@ -176,6 +179,20 @@ impl Server {
             }
         }
         self.storage.eviction.unfinished = true;
+    }
+
+    /// Counts and replicates the eviction of a key, and tells of it.
+    pub(in crate::server) fn note_eviction(&mut self, db: usize, key: &[u8]) {
+        self.stats.evicted += 1;
+        if self.keyspace.is_active() {
+            self.replicate_written(Cause::Eviction);
+        } else {
+            self.stats.dirty += 1;
+            self.replicate_removal(Cause::Eviction, db, key, self.tunables.lazily.eviction);
+        }
+        if self.tells_events() {
+            self.tell_event(db, key, (Events::EVICTED, "evicted"), None);
+        }
     }
 
     /// Applies changed directives. Another policy may need other records of use, and prefers other keys.

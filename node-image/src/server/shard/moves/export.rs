@@ -9,7 +9,7 @@ use kv_core::shard::Transfer;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::COMMAND;
-use kv_data::active::{self, Walk};
+use kv_data::active::Walk;
 
 use super::databases::{hold_id, push_change, push_mark};
 use super::entries::{Batch, push_demand, push_updates};
@@ -190,10 +190,7 @@ impl Export {
         while self.next < SLOT_COUNT {
             if self.slots.contains(self.next) {
                 if keyspace.is_active() {
-                    // Also an empty slot has a context, which says what was removed.
-                    push_updates(out, |updates| {
-                        updates.push_context(self.next, active::context(keyspace, self.next))
-                    });
+                    push_updates(out, |updates| updates.push_slot(keyspace, self.next));
                     (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Walk::default()));
                     return;
                 }

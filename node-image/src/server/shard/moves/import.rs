@@ -318,6 +318,12 @@ impl Server {
             }
             return true;
         }
+        if words.is(0, kv_crdt::protocol::COMMAND) != self.keyspace.is_active()
+            && (self.keyspace.is_active() || !self.keyspace.is_empty())
+        {
+            self.fail_import(id, "only one of the two shards is active-active");
+            return true;
+        }
         self.make_room();
         if self.out_of_memory() {
             self.fail_import(id, "OOM: there is no memory for it (maxmemory)");

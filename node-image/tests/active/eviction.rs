@@ -1,0 +1,73 @@
+//! Eviction stays at its site. The simulation has the random courses.
+
+use crate::site::{Site, heal, pair};
+
+/// Two sites that have had the same keys of one slot, of which the first has evicted `{k}a`.
+fn evicted() -> [Site; 2] {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[1].run("SET {k}b old; SET {k}a old; EXPIRE {k}a 1000; SET {k}c old");
+    heal(&mut sites, false);
+    assert!(sites[0].evict(b"{k}a"));
+    sites
+}
+
+/// Gives a site the writes of the other.
+fn send(sites: &mut [Site], to: usize, by_copies: bool) {
+    let (to, from) = pair(sites, to, 1 - to);
+    let behind = if by_copies { from.slots() } else { to.receive(&from.stream) };
+    to.merge(from, behind);
+}
+
+#[test]
+fn only_strings_that_are_no_numbers_are_evicted() {
+    let mut site = Site::new(0, 1);
+    site.run("SET text v; SET number 5; INCR counter; HSET hash f v; RPUSH list a");
+    let keys = ["text", "number", "counter", "hash", "list"];
+    assert_eq!(keys.map(|key| site.evict(key.as_bytes())), [true, false, false, false, false]);
+    site.successor(site.stream.len()).assert_same(&site, "the replica");
+}
+
+#[test]
+fn the_other_site_keeps_an_evicted_key_until_it_is_written() {
+    let cases = [
+        ("SET {k}b new", "MGET {k}a {k}b", "*[old, new]"),
+        ("EXPIRE {k}a 1; SET {k}d new", "GET {k}a", "old"),
+        ("DEL {k}a", "MGET {k}a {k}b", "*[$-1, old]"),
+        ("SET {k}a new XX", "MGET {k}a {k}b", "*[$-1, old]"),
+        ("SET {k}a new", "TTL {k}a", ":-1"),
+        ("HSET {k}a f v", "HGET {k}a f", "v"),
+        ("INCR {k}a", "GET {k}a", "1"),
+    ];
+    for (write, read, expected) in cases {
+        for (by_copies, restarts) in [(false, false), (true, false), (false, true), (true, true)] {
+            let mut sites = evicted();
+            if restarts {
+                sites[0].restart();
+            }
+            sites[0].run(write);
+            send(&mut sites, 1, by_copies);
+            assert_eq!(sites[1].run(read), expected, "{write}, by copies: {by_copies}");
+        }
+    }
+}
+
+#[test]
+fn a_merge_that_cannot_tell_an_eviction_from_a_missed_removal_drops_the_key() {
+    for (by_copies, expected) in [(false, "*[old, $-1, old]"), (true, "*[$-1, $-1, old]")] {
+        let mut sites = evicted();
+        sites[0].run("DEL {k}b");
+        send(&mut sites, 1, by_copies);
+        assert_eq!(sites[1].run("MGET {k}a {k}b {k}c"), expected);
+    }
+}
+
+#[test]
+fn a_site_that_has_evicted_a_key_leaves_its_time_to_live_to_the_others() {
+    let mut sites = evicted();
+    sites[1].run("EXPIREAT {k}a 4000000000");
+    send(&mut sites, 0, false);
+    sites[0].tidy(0);
+    send(&mut sites, 1, false);
+    assert_eq!(sites[1].run("EXPIRETIME {k}a"), ":4000000000");
+    assert!(!kv_data::active::has_hidden(&sites[0].keyspace, sites[0].keyspace.groups().slot(b"k")));
+}
