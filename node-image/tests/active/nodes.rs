@@ -123,6 +123,7 @@ fn files_and_full_copies_have_the_atoms() {
         });
         eu.nodes[0].kill();
         eu.nodes[0].restart();
+        eu.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
 
         // A new replica gets a full copy, and takes over.
         let fresh = Process::managed("s-0-1", &DATABASES);
@@ -152,6 +153,7 @@ fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
     b.catch_up(Master(eu.master(), 0));
     eu.nodes[0].kill();
     eu.nodes[0].restart();
+    eu.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     join(eu.master(), "eu");
     eu.config.epoch = Epoch(2);
     eu.accept();
@@ -214,7 +216,7 @@ fn expired_keys_and_records_go_once_the_other_site_has_had_its_turn() {
 
 #[test]
 fn a_full_site_evicts_for_itself_and_its_replica() {
-    let args = ["--maxmemory", "6mb", "--maxmemory-policy", "allkeys-lru"];
+    let args = ["--maxmemory", "6mb", "--maxmemory-policy", "allkeys-lru", "--repl-backlog-size", "1mb"];
     let (eu, us) = (site("eu", &args, 1), site("us", &[], 0));
     let (a, b, value) = (Master(eu.master(), 0), Master(us.master(), 0), "v".repeat(50_000));
     run(a.0, "INCR counter; HSET hash f v");

@@ -27,6 +27,8 @@ ZINCRBY $k $d $f
 SADD $k $f
 DEL $k
 PFDEBUG TODENSE $u
+XREADGROUP GROUP G A STREAMS $r >
+XACKDEL $r G IDS 8 $q $q $q $q $q $q $q $q
 ";
 
 fn seeds(short: u64) -> impl Iterator<Item = u64> {
