@@ -53,8 +53,6 @@ pub struct State {
     pub origin: Option<Origin>,
     /// For each site that reads the stream, the offset from which it has asked to keep it.
     pub kept: BTreeMap<String, u64>,
-    /// The earliest time in [`Heard::sites`]; 0 while a peer is missing there.
-    pub heard_ms: u64,
     /// How many conflicts it has noticed since it loaded its data.
     pub conflicts: u64,
 }
@@ -65,8 +63,6 @@ pub struct State {
 pub struct Heard {
     /// For each peer, up to when this site has its writes. A key that expired before all of these was not prolonged in time.
     pub sites: BTreeMap<String, u64>,
-    /// Up to when all sites have all writes, and this site has what they wrote before they had them; 0 if that is not known.
-    pub settled_ms: u64,
 }
 
 /// A write that lost against one that it did not know of.

@@ -71,6 +71,7 @@ impl Units {
             }
         }
         input.drain(..done);
+        input.shrink_to(2 * input.len().max(bytes.len()));
         self.0 = input;
         true
     }

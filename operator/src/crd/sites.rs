@@ -160,8 +160,9 @@ impl Findings {
         if sites.peers.is_empty() {
             self.site_name("spec.sites.primary", &sites.primary);
         }
-        let is_known = sites.peers.is_empty() ||
-            sites.primary == sites.own || sites.peers.iter().any(|peer| peer.name == sites.primary);
+        let is_known = sites.peers.is_empty()
+            || sites.primary == sites.own
+            || sites.peers.iter().any(|peer| peer.name == sites.primary);
         self.require(is_known, "spec.sites.primary", || format!("{KNOWN_PRIMARY}, not {:?}", sites.primary));
         self.require(sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)), "spec.sites.forceEpoch", || {
             format!("must be from 2 to {MOST_EPOCHS}: the next site epoch, as the condition {SITES_IN_SYNC} gives it")

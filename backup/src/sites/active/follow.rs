@@ -43,6 +43,8 @@ pub(super) struct Follower {
     pub own: OwnMasters,
     /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
     position: Option<(String, u64, u64)>,
+    /// When the next offset to keep was noted, and that offset. It outlasts a run, since runs are short while slots move.
+    trail: Option<(Instant, u64)>,
     rest: Duration,
 }
 
@@ -57,6 +59,8 @@ pub(super) struct Run {
     pub behind: Vec<SlotSet>,
     /// How many slots one request for copies names.
     pub width: usize,
+    /// How many such requests are on their way at a time.
+    pub depth: usize,
     /// How many slots were merged since none was behind.
     pub merged: usize,
 }
@@ -65,7 +69,7 @@ pub(super) struct Run {
 pub(super) async fn keep(source: Arc<Source>, shard: u16) {
     let link = Arc::clone(&source.link);
     let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), OwnMasters::new(Arc::clone(&link.nodes)));
-    let mut follower = Follower { source, shard, master, own, position: None, rest: RETRY.0 };
+    let mut follower = Follower { source, shard, master, own, position: None, trail: None, rest: RETRY.0 };
     loop {
         let outcome = match follower.begin().await {
             Ok(Some(run)) => follower.follow(run).await,
@@ -106,9 +110,21 @@ impl Follower {
             .chain(source.kept.get(&site).map(|kept| (&head.replid, *kept)))
             .find(|(replid, offset)| head.continues(replid, *offset))
             .map_or(head.end, |(_, offset)| offset);
+        let was_kept =
+            self.position.as_ref().is_some_and(|(replid, kept, _)| (replid, *kept) == (&head.replid, offset));
+        self.trail.take_if(|_| !was_kept);
         self.position = Some((head.replid.clone(), offset, offset));
         let behind = vec![SlotSet::default(); own.len()];
-        Ok(Some(Run { source, site, own, targets, behind, width: super::merge::WIDTHS.1, merged: 0 }))
+        Ok(Some(Run {
+            source,
+            site,
+            own,
+            targets,
+            behind,
+            width: super::merge::WIDTHS.1,
+            depth: 1,
+            merged: 0,
+        }))
     }
 
     /// Applies the stream and merges what is behind, until a master changes.
@@ -118,7 +134,7 @@ impl Follower {
             run.own.iter().map(|master| (master.status.shard, master.term.clone())).collect();
         let (mut units, mut samples, mut confirmed) =
             (Units::default(), Samples::default(), run.source.status.head.confirmed);
-        let (mut trail, mut last_turn) = ((Instant::now(), kept), Instant::now());
+        let mut last_turn = Instant::now();
         // When the contexts were last asked for, and those that wait for the stream to reach their offset.
         let (mut asked_contexts, mut contexts, mut has_compared) = (None::<Instant>, None, false);
         while judge::has_terms(&self.source.own(), &terms) {
@@ -143,9 +159,13 @@ impl Follower {
                 self.position = Some((replid.clone(), kept, applied));
                 samples.push((state.status.head.end, Reached { asked, now_ms: state.status.now_ms }));
             }
-            if trail.0.elapsed() >= TRAIL {
-                kept = std::mem::replace(&mut trail, (Instant::now(), applied)).1;
+            if let Some((_, offset)) =
+                self.trail.take_if(|(at, offset)| at.elapsed() >= TRAIL && *offset <= applied)
+            {
+                kept = offset;
+                self.position = Some((replid.clone(), kept, applied));
             }
+            self.trail.get_or_insert_with(|| (Instant::now(), applied));
 
             if contexts.is_none() && asked_contexts.is_none_or(|asked| asked.elapsed() >= COMPARING) {
                 let (state, bytes) = self.master.contexts(&run.site).await?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use kv_core::sites::{Hindrance, check_peer};
+use kv_core::sites::{Hindrance, Status, check_peer};
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::State;
 
@@ -47,6 +47,29 @@ pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Pro
         least = Some(Reached { asked: one.asked.min(other.asked), now_ms: one.now_ms.min(other.now_ms) });
     }
     least.filter(|_| slots == SlotSet::all())
+}
+
+/// What was seen of the libraries of a master.
+#[derive(Debug, Default)]
+pub(super) struct Libraries {
+    replid: String,
+    digest: String,
+    have_changed: bool,
+}
+
+impl Libraries {
+    /// Takes in its status. Returns whether they were seen to change within its history, and so by a client's command.
+    pub(super) fn have_changed(&mut self, status: &Status) -> bool {
+        self.have_changed = self.replid == status.head.replid
+            && (self.have_changed || self.digest != status.libraries_digest);
+        (self.replid, self.digest) = (status.head.replid.clone(), status.libraries_digest.clone());
+        self.have_changed
+    }
+}
+
+/// Whether the other site has this one among its peers.
+pub(super) fn is_named(own: &[State], peer: &[State]) -> bool {
+    own.first().is_some_and(|own| peer.iter().all(|master| master.peers.contains(&own.status.wish.site)))
 }
 
 /// Fails if a master takes no part.

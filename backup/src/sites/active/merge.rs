@@ -11,6 +11,9 @@ use crate::sites::peer::IN_FLIGHT;
 /// The least and the most slots in one request. The answer covers as many of them as are quickly copied.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);
 
+/// After an answer of more bytes only one request is on its way, since all answers are in memory together.
+const LONG: usize = 4 << 20;
+
 impl Follower {
     /// Merges some slots. Returns false if none is behind, or other shards have the turn.
     ///
@@ -21,19 +24,21 @@ impl Follower {
         let Some(((state, behind), _turn)) = found.zip(link.copies.try_acquire().ok()) else {
             return Ok(false);
         };
-        let slots: Vec<_> = behind.iter().take(run.width * IN_FLIGHT).collect();
+        let slots: Vec<_> = behind.iter().take(run.width * run.depth).collect();
         let (master, mut wanted) = (self.own.of(state.status.shard), Vec::new());
         for part in slots.chunks(run.width) {
             let mut ask = command(master, "WANTED", state);
             ask.bytes(&json(&part.iter().copied().collect::<SlotSet>()));
             wanted.push(master.offer(&ask, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
         }
-        let mut widest = 0;
+        let (mut widest, mut longest) = (0, 0);
         for (covered, copies) in self.master.copies(&run.site, &wanted).await? {
             master.offer(command(master, "MERGE", state).bytes(&copies), copies.len(), |_, _| Ok(())).await?;
             *behind = std::mem::take(behind).without(&covered);
+            longest = longest.max(copies.len());
             (widest, run.merged) = (widest.max(covered.len()), run.merged + covered.len());
         }
+        run.depth = if longest > LONG { 1 } else { (2 * run.depth).min(IN_FLIGHT) };
         run.width = (2 * widest).clamp(WIDTHS.0, WIDTHS.1);
         if run.behind.iter().all(SlotSet::is_empty) {
             tracing::info!(

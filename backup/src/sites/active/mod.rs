@@ -22,11 +22,12 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_core::sites::{PeerReport, SiteReport};
 use kv_crdt::protocol::{Heard, State};
+use kv_data::rdb::dump::dump_libraries;
 use kv_wire::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::judge::Progress;
+use self::judge::{Libraries, Progress};
 use super::Link;
 use super::masters::{Followers, OwnMasters, PeerMasters, is_whole};
 use super::own::{OwnMaster, json};
@@ -128,7 +129,7 @@ async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<
 
 /// Looks after another site.
 async fn read(source: &Arc<Source>) {
-    let (link, mut followers) = (&source.link, Followers::default());
+    let (link, mut followers, mut libraries) = (&source.link, Followers::default(), Libraries::default());
     let (mut masters, mut theirs) =
         (OwnMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
     loop {
@@ -141,9 +142,10 @@ async fn read(source: &Arc<Source>) {
         let shards = link.peer.shards();
         lock(&source.progress).retain(|shard, _| shards.contains(shard));
         let mut outcome = Ok(());
-        if fits.is_ok() && is_whole(&own) {
+        if fits.is_ok() && is_whole(&own) && judge::is_named(&own, &peer) {
             outcome = theirs.take_users(&mut masters, &own, &peer).await;
-            outcome = outcome.and(take_libraries(&mut masters, &mut theirs, &own, &peer).await);
+            outcome =
+                outcome.and(take_libraries(&mut masters, &mut theirs, &own, &peer, &mut libraries).await);
         }
         link.problems.note(Part::Extras, outcome.err().as_ref());
         sleep(if shards.is_empty() { PERIODS.0 } else { PERIODS.1 }).await;
@@ -156,11 +158,13 @@ async fn take_libraries(
     theirs: &mut PeerMasters,
     own: &[State],
     peer: &[State],
+    seen: &mut Libraries,
 ) -> Result<()> {
     let first = peer.iter().find(|master| !master.status.slots.is_empty()).filter(|_| is_whole(peer));
     let Some(first) = first.filter(|first| first.status.wish.primary == first.status.wish.site) else {
         return Ok(());
     };
+    let have_changed = seen.have_changed(&first.status);
     let differs = |one: &&State| {
         one.status.wish.primary == first.status.wish.site
             && one.status.libraries_digest != first.status.libraries_digest
@@ -170,6 +174,10 @@ async fn take_libraries(
         return Ok(());
     };
     let payload = source.libraries().await?;
+    // A primary that has started empty must not take the last copies away.
+    if payload == dump_libraries(&[]) && !have_changed {
+        return Ok(());
+    }
     for state in targets {
         let master = masters.of(state.status.shard);
         master

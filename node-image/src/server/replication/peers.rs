@@ -31,7 +31,6 @@ impl Server {
             term,
             origin: active::origin(&self.keyspace),
             kept: sites.readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),
-            heard_ms: sites.heard_ms(self.clock.unix_ms),
             conflicts: active::conflicts_total(&self.keyspace),
         })
     }

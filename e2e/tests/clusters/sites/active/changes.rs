@@ -83,9 +83,13 @@ async fn a_site_that_has_lost_its_data_gets_it_back() -> Result<()> {
     let mut load = Load::new(&mesh).await?;
     load.write(&[EU, US], 1000).await;
     load.check(&mesh).await;
+    mesh.sites[EU].run(&["FUNCTION", "LOAD", faults::LIBRARY]).await;
+    let has_library = async || mesh.sites[US].ask::<()>(0, &["FCALL", "count", "1", "calls"]).await.is_ok();
+    until("the library", has_library).await;
     for (site, node) in [(EU, "eu-0-0"), (US, "us-0-0")] {
         mesh.sites[site].local.kill(node).await?;
         load.check(&mesh).await;
+        assert!(site == US || has_library().await, "the empty primary has taken the library away");
         load.write(&[EU, US], 200).await;
         load.check(&mesh).await;
     }

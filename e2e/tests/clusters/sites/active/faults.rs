@@ -4,7 +4,7 @@ use kv_e2e::scenario::{number, short_or_long};
 
 use super::*;
 
-const LIBRARY: &str = "#!lua name=shop\nredis.register_function('count', function(keys) return redis.call('INCR', keys[1]) end)";
+pub const LIBRARY: &str = "#!lua name=shop\nredis.register_function('count', function(keys) return redis.call('INCR', keys[1]) end)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_sites_merge_what_they_wrote_while_apart_and_name_the_conflicts() -> Result<()> {
@@ -101,6 +101,7 @@ async fn three_sites_become_equal_after_many_partitions_with_failovers_and_moves
             mesh.heal();
         }
         let (struck, size) = (&mut mesh.sites[site], &mut sizes[site]);
+        load.has_only_proxies = round % 10 == 1;
         match round % 10 {
             1 => load.during(&ALL, struck.fail_over(random.usize(..size.shards), *size)).await?,
             3 => {

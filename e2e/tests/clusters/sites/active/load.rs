@@ -40,6 +40,8 @@ pub struct Load {
     /// The requests that have failed, by site.
     pub failures: BTreeMap<usize, Vec<String>>,
     pub acknowledged: u64,
+    /// For while masters are killed: the cluster client sends a request again whose reply is lost, so it may run twice.
+    pub has_only_proxies: bool,
 }
 
 /// The key of an item, and the commands that add and remove it.
@@ -79,11 +81,12 @@ impl Load {
             counters,
             failures,
             acknowledged: 0,
+            has_only_proxies: false,
         })
     }
 
     async fn ask(&mut self, site: usize, command: &Cmd) -> RedisResult<redis::Value> {
-        let way = self.random.usize(..2);
+        let way = if self.has_only_proxies { 0 } else { self.random.usize(..2) };
         let address = &self.addresses[site][way];
         let mut client = match self.clients.remove(&(site, way)) {
             Some(client) => client,
