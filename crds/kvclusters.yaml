@@ -1395,7 +1395,10 @@ spec:
                 minimum: 1
                 type: integer
               sites:
-                description: "Makes this cluster one of two sites: a primary, and a standby that follows it and serves reads. Both have this field. Adding it restarts no node. After its removal the cluster takes writes, and is on its own."
+                description: >-
+                  Makes this cluster one of several sites that have the same data. All have this
+                  field. In the mode Standby, adding it restarts no node, and after its removal the
+                  cluster takes writes and is on its own.
                 properties:
                   forceEpoch:
                     description: >-
@@ -1407,12 +1410,13 @@ spec:
                     type: integer
                   mode:
                     default: Standby
-                    description: "Standby: one site takes writes, and the other follows it."
+                    description: "Standby: one site takes writes, and the other follows it and serves reads. ActiveActive: up to five sites take writes, and merge those of the others. A cluster is ActiveActive from its creation on, or never."
                     enum:
                     - Standby
+                    - ActiveActive
                     type: string
                   peers:
-                    description: The other site.
+                    description: "The other sites: one in the mode Standby."
                     items:
                       properties:
                         address:
@@ -1457,13 +1461,13 @@ spec:
                       - name
                       - secretRef
                       type: object
-                    maxItems: 1
-                    minItems: 1
+                    maxItems: 4
                     type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   primary:
-                    description: >-
-                      The site that takes writes. Once both sites name the standby, they switch over
-                      without losing a write.
+                    description: "The same at all sites. Standby: the site that takes writes; once both sites name the standby, they switch over without losing a write. ActiveActive: the site that takes the writes that do not merge, such as those of lists and streams."
                     maxLength: 63
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                     type: string
@@ -1478,10 +1482,16 @@ spec:
                 - self
                 type: object
                 x-kubernetes-validations:
-                - message: the name of the peer must differ from spec.sites.self
+                - message: the name of a peer must differ from spec.sites.self
                   rule: self.peers.all(peer, peer.name != self.self)
-                - message: primary must be spec.sites.self, or the name of the peer
-                  rule: self.primary == self.self || self.peers.exists(peer, peer.name == self.primary)
+                - message: peers must have one site in the mode Standby
+                  rule: self.mode != 'Standby' || size(self.peers) == 1
+                - message: "forceEpoch is only for the mode Standby: active-active sites need no promotion"
+                  rule: self.mode == 'Standby' || !has(self.forceEpoch)
+                - message: primary must be spec.sites.self, or the name of a peer
+                  rule: >-
+                    self.primary == self.self || size(self.peers) == 0 || self.peers.exists(peer,
+                    peer.name == self.primary)
               source:
                 description: |-
                   A running Redis, Valkey or Redis Cluster whose data a new cluster takes over. The cluster starts as its replica:
@@ -1993,7 +2003,7 @@ spec:
                   groups; if false, the message has those that they need, as YAML. Paused: changes wait, as spec.state says.
                   Hibernated: no node runs, as spec.state says. Restorable: the store of spec.backup is up to date, and no drill has failed since
                   the last good one. Restored: spec.restore is finished; the message names the moment. SitesInSync: the standby of spec.sites lags by
-                  less than 5 s; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
+                  less than 5 s, or an active-active site behind each other one; the message has the role of this site, the lag, and the receipt of a forced promotion. Stalled: the
                   newest spec is not valid, and the last valid one stays in force; or it has unknown or lost fields. Reconciling: Progressing
                   or Degraded, and not Stalled; Flux and Helm wait for as long. Each `reason` is for programs, and each
                   `message` for people.
@@ -2587,6 +2597,22 @@ spec:
             has(self.spec.restore) || !has(oldSelf.spec.restore) || (has(self.status) &&
             has(self.status.conditions) && self.status.conditions.exists(c, c.type ==
             'Restored' && (c.status == 'True' || c.reason == 'ClusterHasData')))
+        - message: "spec.sites.mode cannot become ActiveActive after creation, nor end to be: create another KvCluster. A site that is to be alone has `peers: []`"
+          rule: >-
+            (has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') ==
+            (has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive')
+        - message: spec.sites.self cannot be changed with spec.sites.mode ActiveActive
+          rule: "!((has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') && (has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive')) || self.spec.sites.self == oldSelf.spec.sites.self"
+        - message: spec.keyGroups cannot be changed with spec.sites.mode ActiveActive
+          rule: "!(has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive') || ((has(self.spec.keyGroups) && size(self.spec.keyGroups) > 0) && (has(oldSelf.spec.keyGroups) && size(oldSelf.spec.keyGroups) > 0) ? self.spec.keyGroups == oldSelf.spec.keyGroups : (has(self.spec.keyGroups) && size(self.spec.keyGroups) > 0) == (has(oldSelf.spec.keyGroups) && size(oldSelf.spec.keyGroups) > 0))"
+        - message: spec.config.databases cannot be changed with spec.sites.mode ActiveActive
+          rule: "!(has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive') || ((has(self.spec.config) && 'databases' in self.spec.config) && (has(oldSelf.spec.config) && 'databases' in oldSelf.spec.config) ? self.spec.config['databases'] == oldSelf.spec.config['databases'] : (has(self.spec.config) && 'databases' in self.spec.config) == (has(oldSelf.spec.config) && 'databases' in oldSelf.spec.config))"
+        - message: spec.restore cannot be used with spec.sites.mode ActiveActive
+          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.restore)"
+        - message: spec.source cannot be used with spec.sites.mode ActiveActive
+          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.source)"
+        - message: spec.storage.tiering cannot be used with spec.sites.mode ActiveActive
+          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.storage) || !has(self.spec.storage.tiering)"
     served: true
     storage: true
     subresources:
