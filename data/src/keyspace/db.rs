@@ -339,14 +339,17 @@ impl Db {
         random: &mut fastrand::Rng,
         volatile: bool,
         spared: Option<&SlotSet>,
+        is_even: bool,
     ) -> Option<EntryRef<'_>> {
         const ATTEMPTS: usize = 64;
         let slots = if volatile { &self.expiring } else { &self.occupied };
         let may_go = |slot: &Slot| spared.is_none_or(|spared| !spared.contains(*slot));
         let mut drawn = (0..ATTEMPTS).map(|_| random.u16(..SLOT_COUNT));
-        let slot = drawn
-            .find(|slot| slots.contains(*slot) && may_go(slot))
-            .or_else(|| std::iter::successors(slots.next(0), |slot| slots.next(slot + 1)).find(may_go))?;
+        let slot = drawn.find(|slot| slots.contains(*slot) && may_go(slot)).or_else(|| {
+            let all = || std::iter::successors(slots.next(0), |slot| slots.next(slot + 1)).filter(may_go);
+            // A caller that cannot evict every key must not get the first of few slots each time.
+            all().nth(if is_even { random.usize(..all().count().max(1)) } else { 0 })
+        })?;
         self.slot(slot)?.sample(random, |entry| !volatile || entry.expire_at != 0)
     }
 

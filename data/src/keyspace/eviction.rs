@@ -173,7 +173,9 @@ impl Keyspace {
         let count = if policy.volatile { self.expiring_len(at.db) } else { self.len(at.db) };
         let Some(db) = self.db(at.db).filter(|_| count > 0) else { return };
         for _ in 0..samples {
-            let Some(entry) = db.sample(&mut random, policy.volatile, self.staged.as_deref()) else {
+            let Some(entry) =
+                db.sample(&mut random, policy.volatile, self.staged.as_deref(), self.is_active())
+            else {
                 continue;
             };
             if self.is_active() && !entry.value.string().is_some_and(kv_crdt::is_evictable) {
