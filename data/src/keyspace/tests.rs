@@ -293,7 +293,7 @@ fn a_sample_is_found_also_beside_pages_that_became_empty() {
         (0..40).for_each(|key| keyspace.set_str(AT, name(key).as_bytes(), &[b'x'; 500], Expire::At(10_000)));
         for key in 1..40 {
             assert!(keyspace.remove(AT, name(key).as_bytes()));
-            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true, None)).is_some();
+            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true, None, false)).is_some();
             assert!((0..16).all(found), "{} keys are left in round {round}", 40 - key);
         }
     }
