@@ -267,8 +267,9 @@ impl Wire<'_> for Count {
     }
 
     fn read(from: &mut Reader<'_>) -> Result<Self, Malformed> {
+        type Bytes<'a> = Cow<'a, [u8]>;
         let (run, total) = from.read()?;
-        let rounded: Option<(Cow<'_, [u8]>, Cow<'_, [u8]>)> = from.read()?;
+        let rounded: Option<(Bytes<'_>, Bytes<'_>)> = from.read()?;
         Ok(Self { run, total, rounded: rounded.map(|(sum, result)| (sum.into(), result.into())) })
     }
 }

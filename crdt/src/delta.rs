@@ -142,6 +142,10 @@ impl Delta<'_> {
 
 /// The second argument of the command `CRDT key update`, which is how the stream of an active-active shard has all changes of data.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all are deltas, and a box would cost each an allocation"
+)]
 pub enum Update<'a> {
     /// The key changes.
     Delta(Delta<'a>),

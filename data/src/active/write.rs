@@ -28,6 +28,9 @@ const MOST_ELEMENTS: usize = 1024;
 /// The words of some commands.
 type Commands<'a> = Vec<Vec<Cow<'a, [u8]>>>;
 
+/// What the places that a command names showed before it ran.
+type Before = Vec<Option<Vec<u8>>>;
+
 /// Makes the dots of one update.
 pub(super) struct Dots {
     clock: Clock,
@@ -199,7 +202,7 @@ impl Site {
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
-        let mut open: SmallVec<[(Key<'_>, Vec<Option<Vec<u8>>>); 1]> = SmallVec::new();
+        let mut open: SmallVec<[(Key<'_>, Before); 1]> = SmallVec::new();
         for name in names {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
