@@ -16,7 +16,7 @@ use super::snapshot::{Aborted, Walker};
 use crate::keyspace::Keyspace;
 
 /// The most bytes that may wait for the disk while the walker continues.
-const AHEAD: usize = 8 * 1024 * 1024;
+const AHEAD: usize = 2 * 1024 * 1024;
 
 /// If more bytes wait for the disk, the writing thread stops compressing. This happens when clients write to pages that
 /// the walker has not visited yet, because these pages are then serialised faster than they can be compressed.
@@ -107,11 +107,20 @@ impl BackgroundSave {
         self.walker.as_ref().is_some_and(Walker::is_due) && self.writer.waiting() < AHEAD
     }
 
+    /// The bytes that wait for the disk or are kept aside.
+    fn unwritten(&self) -> usize {
+        self.writer.waiting() + self.walker.as_ref().map_or(0, Walker::aside)
+    }
+
+    /// About the memory that it takes because clients write faster than the disk. Further writes add to it.
+    pub(crate) fn excess(&self) -> usize {
+        if self.walking() { self.unwritten().saturating_sub(AHEAD) } else { 0 }
+    }
+
     /// Blocks for a moment if far too many bytes wait for the disk. Must be called once per tick. This limits the
     /// memory of a snapshot while clients write faster than the disk.
     pub fn hold_back(&self) {
-        let aside = self.walker.as_ref().map_or(0, Walker::aside);
-        let beyond = (self.writer.waiting() + aside) as f64 / MOST_AHEAD as f64 - 1.0;
+        let beyond = self.unwritten() as f64 / MOST_AHEAD as f64 - 1.0;
         if beyond > 0.0 {
             let [least, most] = HOLD_BACK;
             // The longest wait applies when the limit is exceeded by half.

@@ -21,6 +21,11 @@ impl Server {
             || self.clients.has_queued()
     }
 
+    /// Whether a snapshot or writes may go on as soon as a file has taken more.
+    pub(super) fn waits_for_files(&self) -> bool {
+        self.throttles_streams() || self.storage.persistence().walking() || self.log.file().is_walking()
+    }
+
     /// Continues work that is done in pieces.
     pub(super) fn background_work(&mut self) {
         if self.gate.marking_until().is_some_and(|until| self.clock.instant >= until) {

@@ -272,6 +272,9 @@ impl Server {
                 let next = self.waits.queues().next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
                 let next = self.gate.marking_until().map_or(next, |until| until.min(next));
                 let now = Instant::now();
+                // The threads that write files tell nobody of their progress.
+                let next =
+                    if self.waits_for_files() { next.min(now + Duration::from_millis(1)) } else { next };
                 self.end_turn(now.saturating_duration_since(began));
                 Some(next.saturating_duration_since(now))
             } else {

@@ -18,6 +18,8 @@
     reason = "a test says what it expects"
 )]
 
+#[path = "../support/all_cold.rs"]
+mod all_cold;
 #[path = "../commands/mod.rs"]
 mod commands;
 mod redis;
@@ -33,6 +35,7 @@ use kv_node::keyspace::value::Limits;
 use kv_node::resp::Protocol;
 use proptest::prelude::*;
 
+use all_cold::{ALL_COLD, IN_PARTS};
 use commands::content::{contents, of_key};
 use commands::generate::{ANY, Generator};
 use commands::known::{self, Kind};
@@ -47,23 +50,6 @@ const ROUND: usize = 2000;
 
 /// The most commands that are sent at once. After them all the data are compared with those of the replica.
 const BATCH: usize = 50;
-
-/// With these the values of each command go to the disk after it.
-const ALL_COLD: [&str; 6] = ["--kv-tiering", "yes", "--kv-tiering-all-cold", "yes", "--maxmemory", "4gb"];
-
-/// With these, too, even the smallest collections are in parts: they get no small encoding.
-const IN_PARTS: [&str; 10] = [
-    "--hash-max-listpack-entries",
-    "0",
-    "--set-max-intset-entries",
-    "0",
-    "--set-max-listpack-entries",
-    "0",
-    "--zset-max-listpack-entries",
-    "0",
-    "--list-max-listpack-size",
-    "1",
-];
 
 /// How many earlier commands are kept, and how many of those on the same keys are shown with a difference.
 const HISTORY: (usize, usize) = (2000, 8);

@@ -3,6 +3,7 @@
 use kv_core::slot::key_slot;
 
 use crate::support::content::fill;
+use crate::support::group::Group;
 use crate::support::pair::Pair;
 use crate::support::shard::Shard;
 use crate::support::tiering::{
@@ -138,4 +139,22 @@ fn collections_larger_than_memory_move_with_their_slot() {
     assert_eq!(number(target, "tiering_keys_in_parts"), LARGE.len() as u64);
     until_within_maxmemory(target);
     until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
+}
+
+#[test]
+fn master_and_replica_stay_within_their_containers_while_they_are_filled() {
+    const CONTAINER: u64 = 64 << 20;
+    const COUNT: usize = 6 * CONTAINER as usize / VALUE_LEN;
+    let [Some(first), Some(second)] = [(); 2].map(|()| Group::with_memory(CONTAINER)) else { return };
+    let args =
+        [&AT_ONCE[..], &["--kv-tiering", "yes", "--maxmemory", "48mb", "--appendonly", "yes"]].concat();
+    let master = Process::node(&args);
+    let replica = replica_of(&master, &args);
+    first.take(&master);
+    second.take(&replica);
+    write(&master, 0..COUNT, 0);
+    until_in_step(&replica, &master);
+    assert!(number(&replica, "aof_rewrites") > 1);
+    check(&replica, (0..COUNT).step_by(97), 0);
+    assert_eq!(master.info("sync_full"), "1");
 }

@@ -1,6 +1,7 @@
 //! Nodes and real Redis servers as child processes, on free ports and in directories of their own.
 #![allow(dead_code, missing_docs, reason = "each test uses a part of it")]
 
+mod all_cold;
 pub mod content;
 pub mod group;
 pub mod pair;

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use redis::{Connection, RedisResult};
 
+pub use super::all_cold::*;
 use super::{Process, until};
 
 /// The `maxmemory` of [`TIERED`], in bytes.
@@ -15,9 +16,6 @@ pub const MAXMEMORY: u64 = 2 << 20;
 
 /// Values go to the disk when memory is full.
 pub const TIERED: [&str; 6] = ["--kv-tiering", "yes", "--maxmemory", "2mb", "--enable-debug-command", "yes"];
-
-/// The values of each command go to the disk after it.
-pub const ALL_COLD: [&str; 6] = ["--kv-tiering", "yes", "--kv-tiering-all-cold", "yes", "--maxmemory", "4gb"];
 
 /// The length of each [`value`].
 pub const VALUE_LEN: usize = 4000;
@@ -135,20 +133,6 @@ pub fn damage(node: &Process, n: usize, version: usize) {
     }
     assert!(copies > 0, "no segment has {}", key(n));
 }
-
-/// With [`ALL_COLD`], these have even the smallest collections in parts: they get no small encoding.
-pub const IN_PARTS: [&str; 10] = [
-    "--hash-max-listpack-entries",
-    "0",
-    "--set-max-intset-entries",
-    "0",
-    "--set-max-listpack-entries",
-    "0",
-    "--zset-max-listpack-entries",
-    "0",
-    "--list-max-listpack-size",
-    "1",
-];
 
 /// The keys of [`fill_large`]. They have one slot.
 pub const LARGE: [&str; 5] = ["{large}hash", "{large}set", "{large}zset", "{large}list", "{large}stream"];

@@ -14,8 +14,8 @@ use crate::keyspace::table::Place;
 
 /// How many entries are visited in a step.
 const STEP: usize = 4096;
-/// The copy waits while more bytes than this wait for the disk, so that spilling comes first.
-const PENDING: u64 = 512 * 1024;
+/// This part of a compaction's memory is for copies that wait for the disk.
+const PENDING_PART: usize = 2;
 
 /// Records and their copies, ascending. Each copy has a reference until this is dropped.
 #[derive(Debug)]
@@ -43,8 +43,9 @@ pub struct Relocation {
     /// Keeps the numbers of the segments from being used again meanwhile.
     pin: Pin,
     victims: Vec<u32>,
-    /// The most records to copy.
+    /// The most records to copy, and the most bytes of them that wait for the disk.
     most: usize,
+    pending: u64,
     hand: Hand,
     /// The position in a pass over the parts, which follows that over the keys.
     slot: Option<usize>,
@@ -59,7 +60,17 @@ impl Relocation {
         let (pin, victims) = (store.pin(), store.victims());
         let (most, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
-        (!victims.is_empty()).then_some(Self { pin, victims, most, hand, slot: None, phase, copied: 0 })
+        let pending = (memory / PENDING_PART) as u64;
+        (!victims.is_empty()).then_some(Self {
+            pin,
+            victims,
+            most,
+            pending,
+            hand,
+            slot: None,
+            phase,
+            copied: 0,
+        })
     }
 
     /// Whether only the thread can go on. The store notifies when it has ended.
@@ -85,7 +96,8 @@ impl Relocation {
                     false
                 };
                 if is_over || found.len() >= self.most {
-                    self.phase = Phase::Copy(copy(self.pin.store().pin(), std::mem::take(found)));
+                    self.phase =
+                        Phase::Copy(copy(self.pin.store().pin(), std::mem::take(found), self.pending));
                     (self.hand, self.slot) = (Hand::default(), None);
                 }
             }
@@ -130,7 +142,7 @@ impl Drop for Relocation {
 }
 
 /// Copies records on a thread. It leaves out those that cannot be read, and stops if the disk takes no more.
-fn copy(pin: Pin, mut records: Vec<Locator>) -> Receiver<Copies> {
+fn copy(pin: Pin, mut records: Vec<Locator>, pending: u64) -> Receiver<Copies> {
     let (sender, result) = channel();
     let work = move || {
         let store = pin.store();
@@ -143,7 +155,7 @@ fn copy(pin: Pin, mut records: Vec<Locator>) -> Receiver<Copies> {
             |locator, read| {
                 let copy = read.ok().and_then(|record| store.append(locator.tag(), record));
                 copies.pairs.extend(copy.map(|copy| (*locator, copy)));
-                store.wait(PENDING)
+                store.wait(pending)
             },
         );
         drop(sender.send(copies));

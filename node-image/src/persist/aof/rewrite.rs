@@ -82,6 +82,11 @@ impl Aof {
         self.rewrite.as_ref().is_some_and(|rewrite| rewrite.save.can_step())
     }
 
+    /// See [`BackgroundSave::excess`].
+    pub(crate) fn rewrite_excess(&self) -> usize {
+        self.rewrite.as_ref().map_or(0, |rewrite| rewrite.save.excess())
+    }
+
     /// Blocks for a moment if far too much of the new base waits for the disk. Must be called once per tick.
     pub fn hold_back(&self) {
         if let Some(rewrite) = &self.rewrite {

@@ -225,9 +225,13 @@ impl Server {
     /// Whether to read from this client into the shared buffer. Clients with a long incomplete request are served here
     /// instead.
     fn is_to_be_read(&mut self, key: ClientKey) -> bool {
+        let throttles = self.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return false };
         if !std::mem::take(&mut client.woken) || client.doomed || client.closing {
             return false; // the first: it has the place of one that is gone
+        }
+        if throttles && client.is_applied() {
+            return false; // woken when that ends
         }
         if client.is_full() {
             if client.readable && client.reads_ahead() && self.fill_input(key) {

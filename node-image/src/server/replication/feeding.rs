@@ -373,7 +373,7 @@ impl Server {
             self.step_reader_snapshot();
         }
         let is_congested = self.clients.feeds().any(|(client, feed)| self.lacks_much(client, feed))
-            && self.is_short_of_memory();
+            && (self.is_short_of_memory() || self.do_replicas_displace_values());
         let is_congested = is_congested || self.eviction_awaits_snapshot();
         if is_congested {
             self.drop_stuck_replicas();

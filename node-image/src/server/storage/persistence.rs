@@ -92,6 +92,11 @@ pub(crate) enum Bgsave {
 }
 
 impl Persistence {
+    /// The memory that `BGSAVE` takes because clients write faster than the disk.
+    pub(in crate::server) fn excess(&self) -> usize {
+        self.save.as_ref().map_or(0, BackgroundSave::excess)
+    }
+
     pub(in crate::server) fn new(config: &Config, unix_ms: u64) -> Self {
         Self {
             dump: dump_path(config),
@@ -201,7 +206,10 @@ impl Server {
 
     /// How the base of the append-only file is written.
     pub(in crate::server) fn base_options(&self) -> SaveOptions {
-        save_options(&self.config, "aof-rewrite-incremental-fsync")
+        let mut options = save_options(&self.config, "aof-rewrite-incremental-fsync");
+        // Beside the values on disk a base is small, and writes and restarts wait for it.
+        options.format.compress &= !self.config.settings.bool("kv-tiering");
+        options
     }
 
     pub(in crate::server) fn save_options(&self) -> SaveOptions {

@@ -195,6 +195,11 @@ impl LogFile {
         self.rewritten().is_some_and(Aof::walking)
     }
 
+    /// The memory that a rewrite takes because clients write faster than the disk.
+    pub(crate) fn rewrite_excess(&self) -> usize {
+        self.rewritten().map_or(0, Aof::rewrite_excess)
+    }
+
     /// Whether work on the file can continue now.
     pub(crate) fn can_step(&self) -> bool {
         self.rewritten().is_some_and(|aof| aof.can_step() || aof.is_behind())

@@ -135,8 +135,10 @@ impl Server {
 
     /// Gives the client's output to its I/O thread, and lets the thread read again if the client may send more.
     pub(in crate::server) fn hand_over(&mut self, key: ClientKey) -> Sent {
+        let throttles = self.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return Sent::default() };
-        let (may_read, sendable) = (client.may_read(), client.sendable());
+        let may_read = if throttles && client.is_applied() { 0 } else { client.may_read() };
+        let sendable = client.sendable();
         let Stream::Lent(lent) = &mut client.stream else { return Sent::default() };
         let count = sendable.min(lent.room());
         let bytes = client.output.get(client.written..client.written + count).unwrap_or_default();

@@ -3,6 +3,7 @@
 
 mod fetching;
 mod long_replies;
+mod pressure;
 mod readers;
 mod report;
 mod room;
@@ -35,6 +36,7 @@ pub(crate) struct Tiering {
     /// `kv-tiering-all-cold`
     is_all_cold: bool,
     room: room::Room,
+    throttles_streams: bool,
     fetches: fetching::Fetches,
     upkeep: upkeep::Upkeep,
     warming: warming::Warming,
@@ -85,6 +87,7 @@ impl Server {
             is_on: false,
             is_all_cold: false,
             room: room::Room::default(),
+            throttles_streams: false,
             fetches: fetching::Fetches::new(self.mailbox()),
             upkeep: upkeep::Upkeep::default(),
             warming: warming::Warming::default(),

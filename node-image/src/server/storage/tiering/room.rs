@@ -27,7 +27,7 @@ pub(super) struct Room {
     /// More values should leave, and can.
     is_unfinished: bool,
     /// Memory is full until the disk has taken more.
-    awaits_disk: bool,
+    pub(super) awaits_disk: bool,
     /// The live values have reached `disk_limit`.
     is_disk_full: bool,
     /// Garbage fills the volume, and is being removed. What is left of the volume is for that.
@@ -64,11 +64,6 @@ impl Server {
             let may_write = tiering.is_on && !room.is_disk_full && room.write_error.is_none();
             !room.is_exhausted && (may_write || room.is_unfinished)
         })
-    }
-
-    /// Whether writes must wait, because the disk takes values more slowly than they come.
-    pub(in crate::server) fn awaits_disk(&self) -> bool {
-        self.storage.tiering.as_ref().is_some_and(|tiering| tiering.room.awaits_disk)
     }
 
     pub(super) fn is_spilling(&self) -> bool {

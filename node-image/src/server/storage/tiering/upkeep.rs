@@ -45,6 +45,7 @@ impl Server {
     /// The work of one tick.
     pub(in crate::server) fn step_tiering(&mut self) {
         self.spill(false);
+        self.tend_streams();
         for (db, key) in self.keyspace.take_wanted() {
             self.fetch_if_cold(db, &key);
         }
