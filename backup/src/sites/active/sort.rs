@@ -65,7 +65,11 @@ mod tests {
                 encode(&mut stream, &[key.as_bytes()]);
                 continue;
             }
-            let span = origin.map(|origin| Span { after: 0, last: Dot { time: 1, origin } });
+            let span = origin.map(|origin| Span {
+                after: 0,
+                last: Dot { time: 1, origin },
+                needs: kv_crdt::Context::default(),
+            });
             let (mut update, changes) = (Vec::new(), Default::default());
             Delta { slot, span, db: 0, clear: None, changes, edit: None }.write_update(&mut update);
             encode(&mut stream, &[COMMAND.as_bytes(), key.as_bytes(), &update]);
