@@ -34,7 +34,7 @@ const DATABASES: usize = 6;
 const DIFFERENCES: usize = 20;
 
 /// How the commands of `@read` and `@write` begin that are not sent: they are meant for other servers, or concern no keys.
-const LEFT_OUT: [&str; 5] = ["migrate", "restore-asking", "cluster", "function|", "lolwut"];
+const LEFT_OUT: [&str; 6] = ["crdt", "migrate", "restore-asking", "cluster", "function|", "lolwut"];
 
 fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect(variable))
