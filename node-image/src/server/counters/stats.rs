@@ -85,8 +85,6 @@ pub struct Stats {
     pub stream_refused: u64,
     /// Slots that were given to other shards.
     pub moved_slots: u64,
-    /// Slots that were merged from a copy of another site.
-    pub(crate) merged_slots: u64,
     /// The size of the keys in these slots.
     pub moved_bytes: u64,
     /// Libraries of functions that could not be used here, and scripts in the parent's stream.
@@ -190,7 +188,6 @@ impl Stats {
             discarded_bytes: 0,
             stream_refused: 0,
             moved_slots: 0,
-            merged_slots: 0,
             moved_bytes: 0,
             stream_left_out: 0,
             last_link_error: String::new(),

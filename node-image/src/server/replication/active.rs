@@ -42,6 +42,7 @@ pub(in crate::server) struct Sites {
     pub(super) heard: Heard,
     /// The last request of each peer for the stream.
     pub(super) readers: BTreeMap<String, Wanted>,
+    pub(super) merged_slots: u64,
 }
 
 impl Sites {
@@ -56,6 +57,11 @@ impl Server {
     /// Whether the operator has made this a node of an active-active site.
     pub(crate) fn is_active_site(&self) -> bool {
         self.replication.sites.is_wished
+    }
+
+    /// How many slots were merged from a copy of another site since the node started.
+    pub(crate) fn merged_slots(&self) -> u64 {
+        self.replication.sites.merged_slots
     }
 
     /// Takes in the operator's directives.

@@ -184,7 +184,7 @@ impl Server {
                 return Err(CommandError::text("STALE this shard has lost writes since it asked"));
             }
             let updates = active::merge(&self.keyspace, &copy)?;
-            self.stats.merged_slots += u64::from(!updates.is_empty());
+            self.replication.sites.merged_slots += u64::from(!updates.is_empty());
             let doubt = |(key, update)| Some((active::may_have_lost(&self.keyspace, key, update)?, key));
             let doubtful: Vec<_> = updates.iter().filter_map(doubt).collect();
             self.atomically(|server| {
