@@ -241,9 +241,10 @@ impl Options {
         Ok(options)
     }
 
-    /// The time at which the entries count as delivered. It is never in the future.
-    fn time(&self, now: u64) -> u64 {
-        self.delivered_at.and_then(|time| u64::try_from(time).ok()).filter(|time| *time <= now).unwrap_or(now)
+    /// The time at which the entries count as delivered. Only that of a master may be in the future, since its clock may be ahead.
+    fn time(&self, now: u64, obeys: bool) -> u64 {
+        let given = self.delivered_at.and_then(|time| u64::try_from(time).ok());
+        given.filter(|time| obeys || *time <= now).unwrap_or(now)
     }
 }
 
@@ -278,7 +279,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         }
     }
     taker.see(ctx, false)?;
-    let delivered_at = options.time(now);
+    let delivered_at = options.time(now, ctx.settings.obeys);
     let (mut taken, mut gone) = (Vec::new(), Vec::new());
     // If an entry is named twice, the second claim builds on the first.
     let mut claimed = BTreeMap::new();
