@@ -7,7 +7,7 @@ use smallvec::{Array, SmallVec};
 
 use crate::{
     Absent, Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place,
-    Register, Reset, Route, SlotCopy, Span, Update,
+    Register, Removal, Reset, Route, SlotCopy, Span, Update,
 };
 
 /// No clock reaches this hybrid time. A later one would leave a clock no room to go on.
@@ -213,7 +213,7 @@ records! {
     Reset { of run total }
     Place<'a> { kind name }
     Change<'a> { place removes adds }
-    Absent { evicted removals }
+    Absent { evicted removals recent }
     Clear { seen spared }
     Edit<'a> { base commands }
     Span { after last needs }
@@ -230,6 +230,17 @@ impl Wire<'_> for Dot {
 
     fn read(from: &mut Reader<'_>) -> Result<Self, Malformed> {
         Some(Self::from_bytes(from.array()?)).filter(|dot| (1..LATEST).contains(&dot.time)).ok_or(Malformed)
+    }
+}
+
+impl Wire<'_> for Removal {
+    fn write(&self, out: &mut Vec<u8>) {
+        self.dot().write(out);
+        out.extend_from_slice(&self.key.to_le_bytes());
+    }
+
+    fn read(from: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self::new(from.read()?, u32::from_le_bytes(from.array()?)))
     }
 }
 
@@ -263,14 +274,14 @@ impl Wire<'_> for Amount {
 impl Wire<'_> for Count {
     fn write(&self, out: &mut Vec<u8>) {
         let rounded = self.rounded.as_ref().map(|(sum, result)| (Cow::from(sum), Cow::from(result)));
-        ((self.run, self.total), rounded).write(out);
+        ((self.run, self.total), (self.expire_at, rounded)).write(out);
     }
 
     fn read(from: &mut Reader<'_>) -> Result<Self, Malformed> {
         type Bytes<'a> = Cow<'a, [u8]>;
         let (run, total) = from.read()?;
-        let rounded: Option<(Bytes<'_>, Bytes<'_>)> = from.read()?;
-        Ok(Self { run, total, rounded: rounded.map(|(sum, result)| (sum.into(), result.into())) })
+        let (expire_at, rounded): (_, Option<(Bytes<'_>, Bytes<'_>)>) = from.read()?;
+        Ok(Self { run, total, rounded: rounded.map(|(sum, result)| (sum.into(), result.into())), expire_at })
     }
 }
 
@@ -312,6 +323,7 @@ const DELTA: u8 = b'd';
 const CONTEXT: u8 = b'c';
 const ABSENT: u8 = b'a';
 const EVICTION: u8 = b'e';
+const CAUGHT_UP: u8 = b'u';
 
 impl Delta<'_> {
     /// Appends the bytes of the [`Update`] with this delta.
@@ -341,6 +353,10 @@ impl<'a> Wire<'a> for Update<'a> {
                 (*slot, *db).write(out);
                 atoms.write(out);
             }
+            Self::CaughtUp(first, last, are) => {
+                out.push(CAUGHT_UP);
+                ((*first, *last), *are).write(out);
+            }
         }
     }
 
@@ -350,6 +366,7 @@ impl<'a> Wire<'a> for Update<'a> {
             [CONTEXT] => Ok(Self::Context(from.read()?, from.read()?)),
             [ABSENT] => Ok(Self::Absent(from.read()?, from.read()?)),
             [EVICTION] => Ok(Self::Eviction(from.read()?, from.read()?, from.read()?)),
+            [CAUGHT_UP] => Ok(Self::CaughtUp(from.read()?, from.read()?, from.read()?)),
             _ => Err(Malformed),
         }
     }
@@ -369,7 +386,7 @@ impl Update<'_> {
         let ([tag], slot) = (from.array().ok()?, from.read().ok()?);
         let origin = match tag {
             DELTA => Some(from.read::<Option<Span>>().ok()??.last.origin),
-            ABSENT | EVICTION => return None,
+            ABSENT | EVICTION | CAUGHT_UP => return None,
             _ => None,
         };
         Some(Route { slot, origin })

@@ -155,6 +155,9 @@ pub enum Update<'a> {
     Absent(Slot, Absent),
     /// The key is evicted from this database; the context has its atoms. Records of removals stay. It concerns no other site.
     Eviction(Slot, usize, Context),
+    /// Whether the slots from the first to the second are *caught up*: they have had the writes of all sites at some time. It concerns no
+    /// other site. The key is empty.
+    CaughtUp(Slot, Slot, bool),
 }
 
 /// Where a link sends an update.

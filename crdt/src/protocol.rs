@@ -8,7 +8,7 @@
 //! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | as for a [standby](kv_core::sites) |
 //! | `SITESYNC STATE uid shard` | a [`State`] |
 //! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream from `offset` on |
-//! | `SITESYNC CONTEXTS uid shard site` | a [`State`], and a command with the [context](crate::Update::Context) of each slot |
+//! | `SITESYNC CONTEXTS uid shard site first` | a [`State`] with the slot to ask for next, if any, and commands with the [contexts](crate::Update::Context) from slot `first` up to there |
 //! | `SITESYNC COPY uid shard site wanted` | the first of the wanted slots, and their [copies](crate::SlotCopy) |
 //!
 //! The bytes are compressed by zstd.
@@ -47,6 +47,8 @@ pub struct State {
     pub peers: Vec<String>,
     /// False if the shard had keys before it was to be active-active. It then takes no part.
     pub is_active: bool,
+    /// Some of its slots have not [caught up](crate::Update::CaughtUp) with the peers, so it writes nothing that does not merge.
+    pub awaits_peers: bool,
     /// Changes when the shard may have lost writes, or has other slots.
     pub term: String,
     /// The origin of its writes; `None` until it writes.
@@ -62,6 +64,7 @@ pub struct State {
 #[serde(rename_all = "camelCase", default)]
 pub struct Heard {
     /// For each peer, up to when this site has its writes. A key that expired before all of these was not prolonged in time.
+    /// A master that is told of all its peers has caught up.
     pub sites: BTreeMap<String, u64>,
 }
 

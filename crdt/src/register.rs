@@ -45,6 +45,8 @@ pub struct Count {
     /// If the sum of the counter rounds differently than the command did: that sum, and the command's result. The result is shown as long
     /// as the sum stays.
     pub rounded: Option<(Vec<u8>, Vec<u8>)>,
+    /// When the key was to expire at the last increment, if this is its whole value; 0: never. See [`expiry`].
+    pub expire_at: u64,
 }
 
 /// The part of a run that a removal saw. If the run went on meanwhile, only the rest of it counts.
@@ -249,14 +251,21 @@ impl<'a> Register<'a> {
         change
     }
 
-    /// The change that adds `by`, after which the place shows `result`. `None` if the winner is no number: the result is then to be written.
+    /// The change that adds `by`, after which the place shows `result` until `expire_at`. `None` if the winner is no number: the result is
+    /// then to be written.
     #[must_use]
-    pub fn increment<'c>(&self, place: Place<'c>, by: Amount, result: &[u8], dot: Dot) -> Option<Change<'c>> {
+    pub fn increment<'c>(
+        &self,
+        place: Place<'c>,
+        by: Amount,
+        (result, expire_at): (&[u8], u64),
+        dot: Dot,
+    ) -> Option<Change<'c>> {
         let own = self.0.iter().filter(|atom| atom.dot.origin == dot.origin);
         let own = own.filter_map(|atom| Some((atom.dot, atom.count()?))).next_back();
         let mut count = match own {
-            Some((_, own)) => Count { run: own.run, total: own.total.plus(by), rounded: None },
-            None => Count { run: dot.time, total: by, rounded: None },
+            Some((_, own)) => Count { run: own.run, total: own.total.plus(by), rounded: None, expire_at },
+            None => Count { run: dot.time, total: by, rounded: None, expire_at },
         };
         let removes: SmallVec<_> = own.map(|(dot, _)| dot).into_iter().collect();
         let mut after = self.clone();
@@ -296,6 +305,8 @@ impl<'a> FromIterator<Atom<'a>> for Register<'a> {
 }
 
 /// When a key expires (0: never), by the registers of its whole value and of its expiry. The last write of either decides.
+///
+/// Increments that a removal did not see may be left without any such write. They then live for as long as any of their writers expected.
 #[must_use]
 pub fn expiry(whole: &Register<'_>, expiry: &Register<'_>) -> u64 {
     match whole
@@ -306,6 +317,9 @@ pub fn expiry(whole: &Register<'_>, expiry: &Register<'_>) -> u64 {
         .map(|atom| &atom.content)
     {
         Some(Content::Value { expire_at, .. } | Content::Expiry(expire_at)) => *expire_at,
-        _ => 0,
+        _ => {
+            let expected = whole.atoms().iter().filter_map(Atom::count).map(|count| count.expire_at);
+            expected.max_by_key(|time| (*time == 0, *time)).unwrap_or(0)
+        }
     }
 }

@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use kv_core::backup::orders::Problem;
 use kv_core::backup::stream::SnapshotStart;
 use kv_core::sites::{Masters, PIECE, PeerSettings};
-use kv_core::slot::SlotSet;
+use kv_core::slot::{Slot, SlotSet};
 use kv_core::users::{DEFAULT, Table};
 use kv_crdt::protocol::State;
 use kv_tls::{Authorities, Purpose, Servers};
@@ -220,6 +220,12 @@ impl Peer {
     }
 }
 
+/// How many bytes the compressed part of a reply stands for.
+pub(super) fn unpacked_length(reply: &Reply) -> usize {
+    let length = zstd::zstd_safe::get_frame_content_size(reply.value().at(1).bytes()).ok().flatten();
+    length.map_or(MOST_BYTES, |length| usize::try_from(length).unwrap_or(usize::MAX))
+}
+
 /// A connection to whichever node leads a shard of the other site.
 pub(super) struct PeerMaster {
     link: Arc<Link>,
@@ -326,30 +332,44 @@ impl PeerMaster {
         let (peer, value) = (&self.link.peer, reply.value());
         let packed = value.at(1).bytes();
         // Room for the longest answer would be wasted on most.
-        let length = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
-        let room =
-            length.and_then(|length| usize::try_from(length).ok()).map_or(most, |length| length.min(most));
+        let room = unpacked_length(reply).min(most);
         let bytes = zstd::bulk::decompress(packed, room).map_err(|why| peer.unreachable(why))?;
         Ok((peer.parse(value.at(0).bytes())?, bytes))
     }
 
-    /// The state of an active-active master, and commands with the contexts that its slots have then.
-    pub(super) async fn contexts(&mut self, site: &str) -> Result<(State, Vec<u8>)> {
-        let replies = self.call_all(&[self.command_of("CONTEXTS", site)], TRANSFER).await?;
+    /// The state of an active-active master, the slot to ask for next, and commands with the contexts of some slots from `first` on.
+    pub(super) async fn contexts(
+        &mut self,
+        site: &str,
+        first: Slot,
+    ) -> Result<((State, Option<Slot>), Vec<u8>)> {
+        let mut command = self.command_of("CONTEXTS", site);
+        command.arg(first);
+        let replies = self.call_all(&[command], TRANSFER).await?;
         let reply = replies.first().ok_or_else(|| self.link.peer.unreachable("it does not answer"))?;
         self.unpack(reply, MOST_BYTES)
     }
 
-    /// For the first of these requests at least: the slots that the answer covers, and their copies.
-    pub(super) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<(SlotSet, Vec<u8>)>> {
+    /// For the first of these requests at least, the reply for [`PeerMaster::unpack_copies`].
+    pub(super) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
         let copy = |wanted: &Vec<u8>| {
             let mut command = self.command_of("COPY", site);
             command.bytes(wanted);
             command
         };
         let commands: Vec<_> = wanted.iter().map(copy).collect();
-        let replies = self.call_all(&commands, LONGEST_TRANSFER).await?;
-        replies.iter().map(|reply| self.unpack(reply, MOST_BYTES)).collect()
+        self.call_all(&commands, LONGEST_TRANSFER).await
+    }
+
+    /// The slots that a reply covers, and their copies.
+    pub(super) fn unpack_copies(&self, reply: &Reply) -> Result<(SlotSet, Vec<u8>)> {
+        if unpacked_length(reply) > MOST_BYTES {
+            let most = MOST_BYTES >> 20;
+            return Err(self.link.peer.unreachable(format_args!(
+                "a copy has more than {most} MB; remove or split the large keys there"
+            )));
+        }
+        self.unpack(reply, MOST_BYTES)
     }
 
     pub(super) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {

@@ -33,18 +33,40 @@ impl<'a> Unit<'a> {
 
 /// The beginning of a unit whose end has not come yet.
 #[derive(Default)]
-pub(super) struct Units(Vec<u8>);
+pub(super) struct Units {
+    input: Vec<u8>,
+    /// If it is a transaction: where its whole commands end.
+    scanned: Option<usize>,
+}
 
 impl Units {
     /// How many bytes wait.
     pub(super) const fn waiting(&self) -> u64 {
-        self.0.len() as u64
+        self.input.len() as u64
+    }
+
+    /// Whether the transaction that waits is still open. Only its new commands are read, so that a long one is not read for each piece.
+    fn stays_open(&mut self) -> bool {
+        let (mut parser, mut request) = (RequestParser::default(), Request::default());
+        while let Some(start) = self.scanned {
+            match parser.parse(&self.input, start, &Limits::trusted(u32::MAX as usize), &mut request) {
+                Ok(Parsed::Complete) => {}
+                outcome => return outcome.is_ok(),
+            }
+            let name = request.args.first().and_then(|word| self.input.get(word.clone()));
+            self.scanned =
+                Some(request.end).filter(|_| name.is_none_or(|name| !name.eq_ignore_ascii_case(b"exec")));
+        }
+        false
     }
 
     /// Hands on each unit that ends within these next bytes. Returns false if what follows them is too long, or no stream.
     pub(super) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
-        let mut input = std::mem::take(&mut self.0);
-        input.extend_from_slice(bytes);
+        self.input.extend_from_slice(bytes);
+        if self.input.len() <= MOST_WAITING && self.stays_open() {
+            return true;
+        }
+        let mut input = std::mem::take(self).input;
         let (mut parser, mut request) = (RequestParser::default(), Request::default());
         let (mut commands, mut words) = (Vec::new(), Vec::new());
         let (mut done, mut start, mut is_open) = (0, 0, false);
@@ -72,7 +94,7 @@ impl Units {
         }
         input.drain(..done);
         input.shrink_to(2 * input.len().max(bytes.len()));
-        self.0 = input;
+        *self = Self { input, scanned: is_open.then_some(start - done) };
         true
     }
 }

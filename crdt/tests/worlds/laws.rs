@@ -121,7 +121,8 @@ fn a_counter_shows_the_result_of_the_last_command_however_that_has_rounded() {
             let by = (random.f64() - 0.5) * 10_f64.powi(random.i32(-3..18));
             sum += by;
             let (result, dot) = (sum.to_string().into_bytes(), clock.next(random.u32(..3), NOW));
-            let change = register.increment(Place::WHOLE, Amount { integer: 0, float: by }, &result, dot);
+            let change =
+                register.increment(Place::WHOLE, Amount { integer: 0, float: by }, (&result, 0), dot);
             register.apply(&change.expect("a number"));
             assert_eq!(register.shown().expect("a counter").bytes(), result);
         }

@@ -213,8 +213,10 @@ impl Master for Model {
                 let (register, by) =
                     (writer.register(&place(kind, element)), Amount { integer: by.into(), float: 0.0 });
                 let old = register.shown().and_then(|shown| Amount::parse(shown.bytes())).unwrap_or_default();
+                let (result, expire_at) =
+                    (old.plus(by).text(), if kind == Kind::Whole { expire_at } else { 0 });
                 let change =
-                    register.increment(place(kind, element), by, &old.plus(by).text(), (writer.next)());
+                    register.increment(place(kind, element), by, (&result, expire_at), (writer.next)());
                 writer.delta.changes.extend(change);
             }
             Command::Expire(time) => writer.write(Place::EXPIRY, Content::Expiry(time)),
@@ -270,7 +272,9 @@ impl Master for Model {
                 Admission::Known
             }
             Update::Context(..) => Admission::Behind,
-            Update::Absent(..) | Update::Eviction(..) => panic!("an update leaves its site"),
+            Update::Absent(..) | Update::Eviction(..) | Update::CaughtUp(..) => {
+                panic!("an update leaves its site")
+            }
             Update::Delta(delta) => {
                 let lacks_base = |edit: &Edit<'_>| self.base(key).is_none_or(|base| base.dot != edit.base);
                 match delta.admit(&self.contexts[usize::from(delta.slot)]) {
@@ -286,13 +290,17 @@ impl Master for Model {
             Update::Delta(delta) => delta,
             Update::Context(slot, context) => return self.set_context(slot, context),
             Update::Absent(slot, absent) => return self.absent[usize::from(slot)] = absent,
+            Update::CaughtUp(..) => return,
             Update::Eviction(slot, _, atoms) => {
                 self.keys[key].values_mut().for_each(|it| it.retain(|atom| atom.reset().is_some()));
                 return self.absent[usize::from(slot)].evicted.join(&atoms);
             }
         };
         if let Some(span) = delta.span.as_ref().filter(|_| delta.is_removal()) {
-            self.absent[usize::from(delta.slot)].removals.add(span.last);
+            let absent = &mut self.absent[usize::from(delta.slot)];
+            absent.add_removal(span.last, 0, KEYS[key]);
+            // A world has too few removals to reach the real bound.
+            absent.keep_recent(2);
         }
         let edited =
             delta.edit.map(|edit| [self.base(key).expect("a list").bytes(), &edit.commands[0][0]].concat());

@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use kv_crdt::{Admission, Context, Delta, Edit, Kind, Malformed, Update, Wire};
+use kv_crdt::{Admission, Atom, Context, Delta, Edit, Kind, Malformed, Update, Wire};
 
 use super::key::Key;
 use super::stored::{Name, is_dump, shared};
 use super::{eviction, strings};
 use crate::command::row::{Merge, Row};
-use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, ROWS};
+use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, Flags, ROWS};
 use crate::keyspace::{At, Keyspace, Layer};
+use crate::rdb::dump::restore;
 
 impl From<Malformed> for CommandError {
     fn from(error: Malformed) -> Self {
@@ -30,7 +31,32 @@ fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
     (db < keyspace.databases()).then_some(()).ok_or(Malformed)
 }
 
-/// What to do with an update of another site. A context is never applied: it is known, or shows that the slot is behind.
+/// Fails if an atom of another site has a payload that this node cannot read. Its dot would stand for a value that is not here.
+pub(super) fn check_payload(atom: &Atom<'_>) -> CommandResult {
+    match atom.is_dump().then(|| restore(atom.bytes())) {
+        Some(Err(why)) => Err(CommandError::text(format!(
+            "ERR a value of the other site cannot be read ({why}); update spec.image, or delete the key at the primary"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Whether an update may need more memory than it frees.
+#[must_use]
+pub fn grows(update: &[u8]) -> bool {
+    let Ok(Update::Delta(delta)) = Update::decode(update) else { return false };
+    let mut adds = delta.changes.iter().flat_map(|change| &change.adds);
+    match &delta.edit {
+        Some(edit) => {
+            let mut rows = edit.commands.iter().filter_map(|words| row(words.first()?));
+            rows.any(|row| row.spec.flags.contains(Flags::DENYOOM))
+        }
+        None => adds.any(|atom| atom.is_value() || atom.count().is_some()),
+    }
+}
+
+/// What to do with an update of another site. A context is never applied: it is known, or shows that the slot is behind. A value that
+/// cannot be read leaves its slot behind, too, and the merge says why.
 ///
 /// # Errors
 /// If it is no update, or one of a site with other key groups or more databases.
@@ -40,7 +66,7 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     let delta = match Update::decode(update)? {
         Update::Context(slot, context) if own(slot).covers_all(&context) => return Ok(Admission::Known),
         Update::Context(..) => return Ok(Admission::Behind),
-        Update::Absent(..) | Update::Eviction(..) => return Err(Malformed),
+        Update::Absent(..) | Update::Eviction(..) | Update::CaughtUp(..) => return Err(Malformed),
         Update::Delta(delta) => delta,
     };
     check(keyspace, delta.db)?;
@@ -49,8 +75,9 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     }
     let lacks_base =
         |edit: &Edit<'_>| shared(&Name { db: delta.db, key }.header(keyspace).0.whole) != Some(edit.base);
+    let is_unreadable = || delta.whole_value().is_some_and(|atom| check_payload(atom).is_err());
     Ok(match delta.admit(own(delta.slot)) {
-        Admission::Apply if delta.edit.as_ref().is_some_and(lacks_base) => Admission::Behind,
+        Admission::Apply if delta.edit.as_ref().map_or_else(is_unreadable, lacks_base) => Admission::Behind,
         admission => admission,
     })
 }
@@ -66,6 +93,7 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
         Update::Delta(delta) => apply_delta(ctx, Name { db: delta.db, key }, delta)?,
         Update::Context(slot, context) => active.set_context(slot, context),
         Update::Absent(slot, absent) => active.set_absent(slot, absent),
+        Update::CaughtUp(first, last, are) => active.set_caught_up(first, last, are),
         Update::Eviction(slot, db, atoms) => {
             check(ctx.keyspace, db)?;
             if ctx.keyspace.delete(At { db, now: ctx.now }, key, true) && ctx.keyspace.notes_touched() {

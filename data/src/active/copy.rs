@@ -3,11 +3,15 @@
 use std::borrow::Cow;
 
 use kv_core::slot::Slot;
-use kv_crdt::{Atom, Change, Clear, Context, Delta, Kind, Malformed, Missing, Place, Register, SlotCopy};
+use kv_crdt::{
+    Atom, Change, Clear, Context, Delta, Dot, Kind, Malformed, Missing, Place, Register, SlotCopy,
+};
 use smallvec::{SmallVec, smallvec};
 
+use super::apply::check_payload;
 use super::stored::{Name, fill, kind_of, parse, shared, shown};
 use super::{Updates, absent, context};
+use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer};
 
 /// The most changes in one update, and about how many elements a step of a [`Walk`] visits.
@@ -141,7 +145,7 @@ impl<'u> Patch<'u> {
         &mut self,
         name: Name<'_>,
         place: &Place<'_>,
-        removes: SmallVec<[kv_crdt::Dot; 1]>,
+        removes: SmallVec<[Dot; 1]>,
         adds: SmallVec<[Atom<'static>; 1]>,
     ) {
         if !removes.is_empty() || !adds.is_empty() {
@@ -186,8 +190,8 @@ pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'
 /// The updates that merge a copy, to be [applied](super::apply) in one step. There are none if it does not [fit](SlotCopy::fits).
 ///
 /// # Errors
-/// If the copy is of a site with other key groups or more databases.
-pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Malformed> {
+/// If the copy is of a site with other key groups or more databases, or has a value that cannot be read.
+pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, CommandError> {
     let (mut own, mut out) = (context(keyspace, copy.slot), Updates::default());
     if !copy.fits(&own) || own.covers_all(&copy.context) {
         return Ok(out);
@@ -206,8 +210,9 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Malfor
     while walk.step(keyspace, copy.slot, &mut show) {}
     for Missing { db, key, place, atom } in copy.adds(&own) {
         if *db >= keyspace.databases() || keyspace.groups().slot(key) != copy.slot {
-            return Err(Malformed);
+            return Err(Malformed.into());
         }
+        check_payload(atom)?;
         let at = (*db, key.to_vec(), place.kind, place.name.to_vec());
         changes.entry(at).or_default().1.push(atom.clone().into_owned());
     }
@@ -221,6 +226,25 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Malfor
     absent.join(&copy.absent);
     out.push_known(copy.slot, own, absent);
     Ok(out)
+}
+
+/// Whether a merge would add more bytes than it removes.
+#[must_use]
+pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
+    let size = |key: &[u8], place: &Place<'_>, atom: &Atom<'_>| {
+        key.len() + place.name.len() + Dot::BYTES + atom.bytes().len()
+    };
+    let own = context(keyspace, copy.slot);
+    let (mut walk, spares, mut removed) = (Walk::default(), copy.spares(&own), 0);
+    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+        let goes = |atom: &Atom<'_>| copy.removes(atom.dot) && !spares(name.db, name.key, place.kind, atom);
+        if register.atoms().iter().any(goes) {
+            let atoms = with_bytes(keyspace, name, &place, register).filter(goes);
+            removed += atoms.map(|atom| size(name.key, &place, &atom)).sum::<usize>();
+        }
+    };
+    while walk.step(keyspace, copy.slot, &mut show) {}
+    copy.adds(&own).map(|it| size(&it.key, &it.place, &it.atom)).sum::<usize>() > removed
 }
 
 /// The updates that remove some keys of a slot that is not this shard's. They concern no other site. There are none once each key that

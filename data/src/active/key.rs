@@ -91,7 +91,11 @@ impl<'k> Key<'k> {
             self.note_conflict(keyspace, None, true, kind != before);
         }
         if let Some(span) = &delta.span {
-            keyspace.active_mut().add_write(self.slot, span.last, is_removal);
+            keyspace.active_mut().add_write(
+                self.slot,
+                span.last,
+                is_removal.then_some((self.name.db, self.name.key)),
+            );
         }
     }
 
@@ -218,7 +222,7 @@ impl<'k> Key<'k> {
         let is_dump = matches!(&value, Some(Shown::Atom(atom)) if atom.is_dump());
         let bytes = value.as_ref().map(Shown::bytes);
         let score = |bytes| str::from_utf8(bytes).ok()?.parse().ok().filter(|score: &f64| !score.is_nan());
-        // The key has no value of another type: `show` has removed it.
+        // The key has no value of another type: `show` has removed it. A payload of another site was checked on its arrival.
         let has_changed = keyspace.aside(false, |keyspace| match (place.kind, bytes) {
             (Kind::Hash, Some(bytes)) => {
                 keyspace.upsert(at, key, |hash: &mut Hash| hash.set(name, bytes)).is_ok()

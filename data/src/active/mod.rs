@@ -14,10 +14,10 @@ mod write;
 
 use std::ops::Range;
 
-pub use apply::{admit, apply};
-pub use copy::{Walk, copy, merge, purge};
+pub use apply::{admit, apply, grows};
+pub use copy::{Walk, copy, grows_by_merge, merge, purge};
 pub use eviction::may_have_lost;
-use kv_core::slot::Slot;
+use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
 
@@ -34,6 +34,8 @@ pub struct Site {
     pub primary: Option<String>,
     /// The site has not been told yet which one that is, and so must not take itself for it.
     pub awaits_primary: bool,
+    /// Some slots have not [caught up](Update::CaughtUp). A new list there would replace the one that the other sites have.
+    pub awaits_peers: bool,
     /// Up to which Unix time it has the writes of all other sites, or has given up waiting for them.
     pub heard_ms: u64,
     /// What was written. It is applied already; the caller adds it to the stream, and clears it.
@@ -69,6 +71,15 @@ impl Updates {
     /// Adds the updates with which the move of a slot begins. Also an empty slot knows what was removed.
     pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
         self.push_known(slot, context(keyspace, slot), absent(keyspace, slot));
+        let has_caught_up = keyspace.active().is_some_and(|active| active.caught_up.contains(slot));
+        self.push(b"", |out| Update::CaughtUp(slot, slot, has_caught_up).write(out));
+    }
+
+    /// Adds the updates by which these slots have [caught up](Update::CaughtUp).
+    pub fn push_caught_up(&mut self, slots: &SlotSet) {
+        for range in slots.ranges() {
+            self.push(b"", |out| Update::CaughtUp(range.first, range.last, true).write(out));
+        }
     }
 
     /// The key and the bytes of each.
@@ -108,6 +119,12 @@ pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
 
 fn absent(keyspace: &Keyspace, slot: Slot) -> Absent {
     keyspace.active().and_then(|active| active.absent(slot)).cloned().unwrap_or_default()
+}
+
+/// Whether all these slots have [caught up](Update::CaughtUp).
+#[must_use]
+pub fn have_caught_up(keyspace: &Keyspace, slots: &SlotSet) -> bool {
+    keyspace.active().is_some_and(|active| active.caught_up.is_superset(slots))
 }
 
 /// The origin of this node's writes; `None` until it writes.

@@ -42,7 +42,7 @@ impl Site {
             let mut change = Change { place: Place::WHOLE, removes: smallvec![], adds: smallvec![] };
             change.removes.extend(old);
             change.adds.extend(content.map(|content| Atom { dot, content }));
-            active.add_write(slot, dot, change.adds.is_empty());
+            active.add_write(slot, dot, change.adds.is_empty().then_some((name.db, name.key)));
             let delta =
                 Delta { slot, span: Some(span), db: name.db, clear, changes: [change].into(), edit: None };
             self.written.push(name.key, |out| delta.write_update(out));
@@ -74,7 +74,7 @@ pub(super) fn apply(keyspace: &mut Keyspace, name: Name<'_>, delta: &Delta<'_>, 
         let at = At { db: name.db, now };
         keyspace.aside(false, |keyspace| keyspace.set_str(at, name.key, bytes, Expire::time(*expire_at)));
         keyspace.set_dot(name.db, name.key, Some(*dot));
-        keyspace.active_mut().add_write(delta.slot, span.last, false);
+        keyspace.active_mut().add_write(delta.slot, span.last, None);
         return true;
     }
     false

@@ -128,7 +128,7 @@ impl Site {
     /// Whether this site writes what does not merge.
     #[must_use]
     pub fn is_primary(&self) -> bool {
-        self.primary.is_none() && !self.awaits_primary
+        self.primary.is_none() && !self.awaits_primary && !self.awaits_peers
     }
 
     fn check_primary(&self) -> CommandResult {
@@ -137,11 +137,15 @@ impl Site {
                 "TRYAGAIN The operator has not told this node the primary site yet",
             ));
         }
-        self.primary.as_ref().map_or(Ok(()), |primary| {
-            Err(CommandError::text(format!(
+        match &self.primary {
+            Some(primary) => Err(CommandError::text(format!(
                 "WRONGSITE This write does not merge: send it to the site '{primary}'"
-            )))
-        })
+            ))),
+            None if self.awaits_peers => Err(CommandError::text(
+                "TRYAGAIN This write does not merge, and this shard has started empty: it first needs the data of all sites in spec.sites.peers",
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Fails if a request would write a type that this site does not write.
@@ -435,9 +439,10 @@ impl Site {
                     true => difference,
                     false => Amount::parse(by).unwrap_or(difference),
                 });
-            let added =
-                amount.and_then(|amount| register.increment(place.clone(), amount, &result, dots.next()));
             let expire_at = if is_whole { entry.expire_at } else { 0 };
+            let added = amount.and_then(|amount| {
+                register.increment(place.clone(), amount, (&result, expire_at), dots.next())
+            });
             let value = Content::Value { bytes: result, is_dump: false, expire_at };
             delta.changes.extend(added.or_else(|| dots.write(&register, place, Some(value))));
         });

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use kv_core::slot::Slot;
+use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin};
 
@@ -29,8 +29,8 @@ impl Layer {
     pub(crate) const ALL: [Self; 4] = [Self::Keys, Self::Headers, Self::Elements, Self::Resets];
 }
 
-/// What a snapshot has of a slot, besides its keys.
-pub(crate) type StoredSlot = (Slot, (Context, Option<Absent>));
+/// What a snapshot has of the slots besides their keys: what each knows, and the ranges of those that have caught up.
+pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
 
 /// The state of an active-active keyspace. It is dropped with the data, so that no context and no origin outlives its atoms.
 #[derive(Debug, Default)]
@@ -39,6 +39,8 @@ pub(crate) struct Active {
     slots: Vec<Known>,
     /// What these take on the heap.
     memory: usize,
+    /// See [`kv_crdt::Update::CaughtUp`].
+    pub(crate) caught_up: SlotSet,
     pub(crate) clock: Clock,
     /// `None` until the first write.
     pub(crate) origin: Option<Origin>,
@@ -62,7 +64,9 @@ impl Known {
     #[inline]
     fn memory(&self) -> usize {
         let dots = |context: &Context| size_of_val(context.last_dots());
-        let absent = |it: &Absent| size_of::<Absent>() + dots(&it.evicted) + dots(&it.removals);
+        let absent = |it: &Absent| {
+            size_of::<Absent>() + dots(&it.evicted) + dots(&it.removals) + size_of_val(&*it.recent)
+        };
         dots(&self.context) + self.absent.as_deref().map_or(0, absent)
     }
 }
@@ -85,9 +89,16 @@ impl Active {
     }
 
     /// What a snapshot has of the slots that were ever written.
-    pub(crate) fn slots(&self) -> Vec<StoredSlot> {
+    pub(crate) fn slots(&self) -> StoredSlots {
         let written = (0..).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
-        written.map(|(slot, it)| (slot, (it.context.clone(), it.absent.as_deref().cloned()))).collect()
+        let known = written.map(|(slot, it)| (slot, (it.context.clone(), it.absent.as_deref().cloned())));
+        (known.collect(), self.caught_up.ranges().iter().map(|range| (range.first, range.last)).collect())
+    }
+
+    pub(crate) fn set_caught_up(&mut self, first: Slot, last: Slot, are: bool) {
+        for slot in first..=last {
+            if are { self.caught_up.insert(slot) } else { self.caught_up.remove(slot) }
+        }
     }
 
     #[inline]
@@ -102,9 +113,9 @@ impl Active {
         }
     }
 
-    /// Adds the last dot of a write.
+    /// Adds the last dot of a write. A [removal](kv_crdt::Delta::is_removal) names its database and key.
     #[inline]
-    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, is_removal: bool) {
+    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
         self.clock.observe(dot.time);
         let is_own = self.origin == Some(dot.origin);
         self.change(slot, |known| {
@@ -113,8 +124,8 @@ impl Active {
             } else {
                 known.context.add(dot)
             }
-            if is_removal {
-                known.absent.get_or_insert_default().removals.add(dot);
+            if let Some((db, key)) = removed {
+                known.absent.get_or_insert_default().add_removal(dot, db, key);
             }
         });
     }

@@ -107,8 +107,9 @@ fn load_with(
         Found::Contexts(databases, _) if databases != loader.keyspace.databases() => {
             Err(RdbErrorKind::Unsupported("a file of an active-active site with another number of databases"))
         }
-        Found::Contexts(_, contexts) => {
+        Found::Contexts(_, (contexts, caught_up)) => {
             let active = loader.keyspace.active_mut();
+            caught_up.into_iter().for_each(|(first, last)| active.set_caught_up(first, last, true));
             for (slot, (context, absent)) in contexts {
                 active.set_context(slot, context);
                 active.set_absent(slot, absent.unwrap_or_default());

@@ -85,7 +85,7 @@ pub(super) const NO_DISK: RdbErrorKind =
 pub(super) enum Found<'a> {
     Item(Item<'a>),
     /// The snapshot is of an active-active site, whose clients see this many databases.
-    Contexts(usize, Vec<crate::keyspace::StoredSlot>),
+    Contexts(usize, crate::keyspace::StoredSlots),
     /// The dot of the next item.
     Dot(Dot),
     Segment {

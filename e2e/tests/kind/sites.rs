@@ -193,6 +193,10 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
     })
     .await?;
 
+    let active = json!({"self": "eu", "mode": "ActiveActive", "primary": "eu", "peers": []});
+    let refusal = sites[0].change(|spec| spec["sites"] = active).await.unwrap_err();
+    assert!(refusal.to_string().contains("cannot become ActiveActive"), "{refusal}");
+
     let pods = [sites[0].pod_uids().await?, sites[1].pod_uids().await?];
     for own in 0..2 {
         let peer = sites[own].peer(SITES[1 - own], &sites[1 - own]).await?;
@@ -245,6 +249,112 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
     .await?;
     assert_eq!([sites[0].pod_uids().await?, sites[1].pod_uids().await?], pods, "a node has restarted");
     println!("{} writes, none lost", writes.len());
+    drop(sites);
+    common.end().await
+}
+
+/// Changes of an active-active cluster that the API server must refuse, each with the words of its refusal.
+fn forbidden_changes() -> [(&'static str, Value, &'static str); 8] {
+    let alone = |own: &str| json!({"self": own, "mode": "ActiveActive", "primary": "eu", "peers": []});
+    let peer = json!({"name": "us", "address": "us.example:6379", "secretRef": {"name": "us"}});
+    [
+        ("sites", Value::Null, "spec.sites.mode cannot become"),
+        (
+            "sites",
+            json!({"self": "eu", "mode": "Standby", "primary": "eu", "peers": [peer]}),
+            "spec.sites.mode cannot become",
+        ),
+        ("sites", alone("ap"), "spec.sites.self cannot be changed with"),
+        ("keyGroups", json!([{"prefix": "rq:"}]), "spec.keyGroups cannot be changed with"),
+        ("config", json!({"databases": "4"}), "spec.config.databases cannot be changed with"),
+        (
+            "restore",
+            json!({"store": {"url": "s3://backups/kv"}, "cluster": "old"}),
+            "spec.restore cannot be used with",
+        ),
+        ("source", json!({"host": "old.example"}), "spec.source cannot be used with"),
+        (
+            "storage",
+            json!({"volume": {"size": "1Gi"}, "tiering": {}}),
+            "spec.storage.tiering cannot be used with",
+        ),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
+    const ROUNDS: usize = 200;
+    let (eu, us) = (Kind::new("active-eu").await?, Kind::new("active-us").await?);
+    let common = NoOperator::begin(&eu).await?;
+    let mut sites = [Site::new(eu, 2).await?, Site::new(us, 3).await?];
+    for (site, name) in sites.iter_mut().zip(SITES) {
+        let field = json!({"self": name, "mode": "ActiveActive", "primary": "eu", "peers": []});
+        site.change(|spec| spec["sites"] = field).await?;
+    }
+    for (field, value, words) in forbidden_changes() {
+        let change = |spec: &mut Value| match value {
+            Value::Null => _ = spec.as_object_mut().unwrap().remove(field),
+            value => spec[field] = value,
+        };
+        let refusal = sites[0].change(change).await.unwrap_err();
+        assert!(refusal.to_string().contains(words), "{field}: {refusal}");
+    }
+
+    // Each site writes before it knows of the other. kube-proxy opens the port a moment after the first pod is ready.
+    for (site, name) in sites.iter().zip(SITES) {
+        site.client().await?;
+        eventually("a write", SETTLE_WITHIN, async || {
+            Ok(Ok(site.client().await?.ask::<()>(&["SADD", "before", name]).await?))
+        })
+        .await?;
+    }
+    let pods = [sites[0].pod_uids().await?, sites[1].pod_uids().await?];
+    for own in 0..2 {
+        let peer = sites[own].peer(SITES[1 - own], &sites[1 - own]).await?;
+        sites[own].change(|spec| spec["sites"]["peers"] = json!([peer])).await?;
+    }
+    for own in 0..2 {
+        sites[own].is_in_sync(&format!("it lags behind {}", SITES[1 - own])).await?;
+    }
+
+    let mut clients = [sites[0].client().await?, sites[1].client().await?];
+    let refusal = clients[1].ask::<()>(&["RPUSH", "list:0", "0"]).await.unwrap_err();
+    assert!(refusal.to_string().contains("the site 'eu'"), "{refusal}");
+    for round in 0..ROUNDS {
+        let (key, number) = (round % LISTS, round.to_string());
+        clients[0].ask::<()>(&["RPUSH", &format!("list:{key}"), &number]).await?;
+        for (client, name) in clients.iter_mut().zip(SITES) {
+            client.ask::<()>(&["INCR", &format!("counter:{key}")]).await?;
+            client.ask::<()>(&["HSET", &format!("hash:{key}"), &format!("{name}:{round}"), "1"]).await?;
+            client.ask::<()>(&["SET", &format!("string:{key}"), &format!("{name}:{round}")]).await?;
+        }
+    }
+    eventually("equal data", SETTLE_WITHIN, async || {
+        let mut strings = Vec::new();
+        for site in &sites {
+            let (mut client, mut counts, mut own) = (site.client().await?, Vec::new(), Vec::<String>::new());
+            for key in 0..LISTS {
+                counts.push(client.ask::<usize>(&["GET", &format!("counter:{key}")]).await?);
+                counts.push(client.ask(&["HLEN", &format!("hash:{key}")]).await?);
+                own.push(client.ask(&["GET", &format!("string:{key}")]).await?);
+            }
+            let (before, numbers) =
+                (client.ask::<usize>(&["SCARD", "before"]).await?, client.numbers().await?);
+            if before != 2
+                || counts != [2 * ROUNDS / LISTS; 2 * LISTS]
+                || !numbers.iter().copied().eq(0..ROUNDS)
+            {
+                return Ok(Err(format!(
+                    "{before} earlier members, {} items, counts {counts:?}",
+                    numbers.len()
+                )));
+            }
+            strings.push(own);
+        }
+        Ok(if strings[0] == strings[1] { Ok(()) } else { Err(format!("{strings:?}")) })
+    })
+    .await?;
+    assert_eq!([sites[0].pod_uids().await?, sites[1].pod_uids().await?], pods, "a node has restarted");
     drop(sites);
     common.end().await
 }

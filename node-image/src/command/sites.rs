@@ -71,9 +71,9 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;
             return reply_with_bytes(server, key, &state, &bytes);
         }
-        (b"contexts", 5) => {
-            let (state, bytes) = server.contexts_for(args.text(4)?)?;
-            return reply_with_bytes(server, key, &state, &bytes);
+        (b"contexts", 6) => {
+            let (state, next, bytes) = server.contexts_for(args.text(4)?, unsigned(args, 5)?)?;
+            return reply_with_bytes(server, key, &(state, next), &bytes);
         }
         (b"copy", 6) => {
             let (slots, bytes) = server.copies_for(args.text(4)?, args.at(5))?;

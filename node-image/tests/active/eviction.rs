@@ -52,12 +52,18 @@ fn the_other_site_keeps_an_evicted_key_until_it_is_written() {
 }
 
 #[test]
-fn a_merge_that_cannot_tell_an_eviction_from_a_missed_removal_drops_the_key() {
-    for (by_copies, expected) in [(false, "*[old, $-1, old]"), (true, "*[$-1, $-1, old]")] {
+fn a_merge_drops_an_evicted_key_only_if_it_has_missed_more_removals_than_the_slot_knows_the_keys_of() {
+    let (kept, dropped) = ("*[old, $-1, old]", "*[$-1, $-1, old]");
+    for (by_copies, removals, expected) in [(false, 17, kept), (true, 16, kept), (true, 17, dropped)] {
         let mut sites = evicted();
         sites[0].run("DEL {k}b");
+        (1..removals).for_each(|_| _ = sites[0].run("SET {k}d v; DEL {k}d"));
+        let updates = sites[0].stream.len();
+        let mut next = sites[0].successor(updates);
+        next.restart();
+        sites[0] = next;
         send(&mut sites, 1, by_copies);
-        assert_eq!(sites[1].run("MGET {k}a {k}b {k}c"), expected);
+        assert_eq!(sites[1].run("MGET {k}a {k}b {k}c"), expected, "{removals} removals");
     }
 }
 

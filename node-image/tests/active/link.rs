@@ -1,6 +1,6 @@
 //! A link between single masters, which does one thing at a time.
 
-use kv_core::slot::SlotSet;
+use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::State;
 use redis::{FromRedisValue, RedisResult, Value};
@@ -36,6 +36,15 @@ impl Master<'_> {
         serde_json::from_str(&text).unwrap()
     }
 
+    /// Says that this master has the writes of the other site up to a time.
+    pub fn hear(self, time_ms: u64) {
+        let state = self.state();
+        let heard = serde_json::json!({"sites": {state.peers[0].as_str(): time_ms}}).to_string();
+        eventually("it is heard", || {
+            self.ask::<()>("KV SITE HEARD", &[state.term.as_bytes(), heard.as_bytes()]).ok()
+        });
+    }
+
     /// Takes in the updates among compressed commands. Returns the slots that are behind.
     fn take(self, own: &State, compressed: &[u8]) -> SlotSet {
         let bytes = zstd::stream::decode_all(compressed).unwrap();
@@ -68,20 +77,36 @@ impl Master<'_> {
         self.take(&own, &bytes)
     }
 
-    /// Merges the slots that are behind another site, and returns how many they were.
-    pub fn catch_up(self, from: Self) -> usize {
+    /// The slots that are behind another site, for each of its answers with contexts.
+    pub fn compare(self, from: Self) -> Vec<SlotSet> {
+        let (own, mut next, mut behind) = (self.state(), Some(0), Vec::new());
+        while let Some(first) = next {
+            let (site, first) = (own.status.wish.site.as_bytes(), first.to_string());
+            let (state, contexts): (String, Vec<u8>) =
+                from.ask("SITESYNC CONTEXTS", &[site, first.as_bytes()]).unwrap();
+            next = serde_json::from_str::<(State, Option<Slot>)>(&state).unwrap().1;
+            behind.push(self.take(&own, &contexts));
+        }
+        behind
+    }
+
+    /// Merges the first of these slots, and returns which.
+    pub fn merge(self, from: Self, slots: &SlotSet) -> RedisResult<SlotSet> {
         let own = self.state();
         let (site, term) = (own.status.wish.site.as_bytes(), own.term.as_bytes());
-        let (_, contexts): (String, Vec<u8>) = from.ask("SITESYNC CONTEXTS", &[site]).unwrap();
-        let mut behind = self.take(&own, &contexts);
+        let wanted: Vec<u8> = self.ask("KV SITE WANTED", &[term, &serde_json::to_vec(slots).unwrap()])?;
+        let (covered, copies): (String, Vec<u8>) = from.ask("SITESYNC COPY", &[site, &wanted])?;
+        self.ask::<()>("KV SITE MERGE", &[term, &zstd::stream::decode_all(copies.as_slice()).unwrap()])?;
+        Ok(serde_json::from_str(&covered).unwrap())
+    }
+
+    /// Merges the slots that are behind another site, and returns how many they were.
+    pub fn catch_up(self, from: Self) -> usize {
+        let mut behind = self.compare(from).iter().fold(SlotSet::default(), SlotSet::union);
         let count = behind.len();
         while !behind.is_empty() {
-            let wanted: Vec<u8> =
-                self.ask("KV SITE WANTED", &[term, &serde_json::to_vec(&behind).unwrap()]).unwrap();
-            let (covered, copies): (String, Vec<u8>) = from.ask("SITESYNC COPY", &[site, &wanted]).unwrap();
-            self.ask::<()>("KV SITE MERGE", &[term, &zstd::stream::decode_all(copies.as_slice()).unwrap()])
-                .unwrap();
-            behind = behind.without(&serde_json::from_str(&covered).unwrap());
+            let covered = self.merge(from, &behind).unwrap();
+            behind = behind.without(&covered);
         }
         count
     }

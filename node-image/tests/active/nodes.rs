@@ -1,8 +1,9 @@
 //! Real nodes: their streams, files, replicas and moves.
 
 use kv_core::id::Epoch;
-use kv_core::slot::SlotSet;
+use kv_core::slot::{SlotSet, key_slot};
 use kv_crdt::protocol::Conflict;
+use kv_crdt::{Context, Dot, SlotCopy, Wire as _};
 
 use crate::link::{Master, join};
 use crate::support::content::{assert_same, content};
@@ -11,11 +12,20 @@ use crate::support::shard::{Shard, accept, config, streaming, tell_map};
 use crate::support::wire::{Wire, blocked};
 use crate::support::{Process, until};
 
-fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
+/// A site that has not heard of the other one yet.
+fn new_site(name: &str, args: &[&str], replicas: usize) -> Shard {
     let shard = Shard::with(args, replicas, |_| ());
     shard.nodes.iter().for_each(|node| join(node, name));
     shard
 }
+
+fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
+    let shard = new_site(name, args, replicas);
+    Master(shard.master(), 0).hear(1);
+    shard
+}
+
+const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
 /// Runs commands that `;` separates on one connection, and returns the last reply.
 fn run(node: &Process, lines: &str) -> String {
@@ -96,11 +106,17 @@ fn refusals_name_their_cause_and_change_nothing() {
     assert_eq!(code(master, "KV SITE UPDATE", &[b"other"]), "STALE");
     assert_eq!(code(master, "KV SITE UPDATE", &[term.as_bytes(), b"k", b"d\0\0\x01"]), "ERR");
     assert_eq!(code(master, "KV SITE MERGE", &[term.as_bytes(), b"no copy"]), "ERR");
-    assert_eq!(code(master, "SITESYNC CONTEXTS", &[b"asia"]), "NOPEER");
+    assert_eq!(code(master, "SITESYNC CONTEXTS", &[b"asia", b"0"]), "NOPEER");
     assert_eq!(code(master, "SITESYNC STATUS", &[]), "WRONGMODE");
     assert_eq!(code(Master(plain.master(), 0), "SITESYNC STATE", &[]), "WRONGMODE");
     assert_eq!(node.run::<u64>(&["DBSIZE"]).unwrap(), 0);
 
+    let long = Master(plain.master(), 0).ask::<()>("KV SITE MERGE", &[b"term", &vec![0; 65 << 20]]);
+    assert_ne!(
+        long.unwrap_err().code(),
+        Some("WRONGMODE"),
+        "only an active-active site reads such an argument"
+    );
     assert!(run(plain.master(), "SET k v; CRDT k x").contains("internal command"));
     join(plain.master(), "eu");
     assert!(!Master(plain.master(), 0).state().is_active, "it has a key that no other site would get");
@@ -137,6 +153,7 @@ fn files_and_full_copies_have_the_atoms() {
         tell_map(&[&fresh], &third);
 
         let a = Master(&fresh, 0);
+        assert!(!a.state().awaits_peers, "{before}");
         a.catch_up(b);
         b.catch_up(a);
         assert_same(&content(b.0), &content(a.0), before);
@@ -149,7 +166,9 @@ fn files_and_full_copies_have_the_atoms() {
 fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
     let (mut eu, us) = (site("eu", &["--save", ""], 0), site("us", &[], 0));
     let b = Master(us.master(), 0);
-    run(eu.master(), "SET {k}old v; INCRBY k 5");
+    run(eu.master(), "SET {k}old v; INCRBY k 5; RPUSH l old");
+    let _: String = eu.master().run(&["FUNCTION", "LOAD", LIBRARY]).unwrap();
+    let libraries: Vec<u8> = eu.master().run(&["FUNCTION", "DUMP"]).unwrap();
     b.catch_up(Master(eu.master(), 0));
     eu.nodes[0].kill();
     eu.nodes[0].restart();
@@ -160,15 +179,42 @@ fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
     tell_map(&[eu.master()], &eu.config);
     let a = Master(eu.master(), 0);
     assert_eq!(a.0.run::<u64>(&["INCR", "k"]).unwrap(), 1);
+    for line in ["RPUSH l early", "XADD x * f v", "FUNCTION FLUSH"] {
+        assert!(run(a.0, line).contains("TRYAGAIN"), "{line}");
+    }
     b.catch_up(a);
     a.catch_up(b);
     assert!([a, b].iter().all(|site| get(site.0, "k").unwrap() == "6" && get(site.0, "{k}old").is_some()));
+    let give_libraries = || a.ask::<()>("KV SITE FUNCTIONS", &[a.state().term.as_bytes(), &libraries]);
+    give_libraries().unwrap();
+    a.hear(1);
+    assert!(give_libraries().is_err(), "now its clients may have changed them");
+    assert_eq!(a.0.run::<u8>(&["FCALL", "one", "0"]).unwrap(), 1);
+    run(a.0, "RPUSH l new");
+    b.catch_up(a);
+    assert_eq!(b.0.run::<Vec<String>>(&["LRANGE", "l", "0", "-1"]).unwrap(), ["old", "new"]);
+}
+
+#[test]
+fn a_site_that_has_served_alone_does_not_wait_for_a_new_peer() {
+    let eu = Shard::new(0, |_| ());
+    let alone =
+        serde_json::json!({"kv-site": "eu", "kv-site-primary": "eu", "kv-site-mode": "active-active"});
+    let (node, master) = (eu.master(), Master(eu.master(), 0));
+    node.control(&["CONFIG", &alone.to_string()]).unwrap();
+    join(node, "eu");
+    assert!(master.state().awaits_peers, "an empty site may be the replacement of a lost one");
+    node.control(&["CONFIG", &alone.to_string()]).unwrap();
+    assert_eq!(node.run::<u8>(&["RPUSH", "l", "a"]).unwrap(), 1);
+    join(node, "eu");
+    assert_eq!(node.run::<u8>(&["RPUSH", "l", "b"]).unwrap(), 2);
 }
 
 #[test]
 fn a_move_takes_the_atoms_along_and_deletes_nothing_elsewhere() {
     let (mut eu, us) = (Pair::with(&DATABASES), site("us", &DATABASES, 0));
     eu.nodes.iter().for_each(|node| join(node, "eu"));
+    Master(&eu.nodes[0], 0).hear(1);
     let b = Master(us.master(), 0);
     run(b.0, "INCR theirs; SET dead v");
     Master(&eu.nodes[0], 0).catch_up(b);
@@ -185,7 +231,7 @@ fn a_move_takes_the_atoms_along_and_deletes_nothing_elsewhere() {
         old.0.report().keys == 0 && old.0.info("kv_site_deletion_records_bytes") == "0"
     });
     assert_same(&content(new.0), &expected, "the target");
-    assert!(b.follow(old, start).is_empty());
+    assert!(b.follow(old, start).is_empty() && !new.state().awaits_peers);
     assert_eq!(b.catch_up(new), 0);
     new.catch_up(b);
     assert_same(&content(b.0), &content(new.0), "the other site");
@@ -205,8 +251,7 @@ fn expired_keys_and_records_go_once_the_other_site_has_had_its_turn() {
     run(a.0, "DEL n; SET k v PX 1");
     until("the key is hidden", || get(a.0, "k").is_none());
     assert!(a.0.report().keys == 1 && has_records(a));
-    let heard = serde_json::json!({"sites": {"us": u64::MAX}}).to_string();
-    a.ask::<()>("KV SITE HEARD", &[a.state().term.as_bytes(), heard.as_bytes()]).unwrap();
+    a.hear(u64::MAX);
     until("the key is gone", || a.0.report().keys == 0);
     b.catch_up(a);
     until("the site that has counted forgets the record", || !has_records(b));
@@ -258,7 +303,44 @@ fn a_value_that_may_have_lost_against_an_evicted_one_is_evicted() {
 #[test]
 fn a_slot_of_more_than_64_mb_merges() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
-    run(eu.master(), "SETRANGE k 70000000 v");
-    Master(us.master(), 0).catch_up(Master(eu.master(), 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    run(a.0, "SETRANGE k 70000000 v");
+    let (earlier, both) = ([0].into_iter().collect(), [0, key_slot(b"k")].into_iter().collect());
+    assert_eq!(b.merge(a, &both).unwrap(), earlier, "a long copy comes alone");
+    b.catch_up(a);
     assert_eq!(us.master().run::<u64>(&["STRLEN", "k"]).unwrap(), 70_000_001);
+}
+
+#[test]
+fn many_contexts_come_in_several_answers() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    let context: Context = (0..100).map(|origin| Dot { time: 1, origin }).collect();
+    let (slots, mut copies) = (SlotSet::from_iter(0..1000), Vec::new());
+    for slot in slots.iter() {
+        SlotCopy { slot, context: context.clone(), ..SlotCopy::default() }.write(&mut copies);
+    }
+    a.ask::<()>("KV SITE MERGE", &[a.state().term.as_bytes(), &copies]).unwrap();
+    let behind = b.compare(a);
+    assert_eq!((behind.len(), behind.iter().fold(SlotSet::default(), SlotSet::union)), (2, slots));
+}
+
+#[test]
+fn a_full_site_takes_what_shrinks_and_tells_clients_what_it_evicts() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &["--maxmemory-policy", "allkeys-lru"], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    run(a.0, "HSET hash f v; RPUSH list a b c; RPUSH queue first second third");
+    b.catch_up(a);
+    let () = b.0.run(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
+    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are no numbers"));
+    let start = a.state().status.head.end;
+    run(a.0, "RPUSH queue fourth; DEL hash; LPOP list; LPOP queue");
+    let behind = b.follow(a, start);
+    let length = |key| b.0.run::<u8>(&["LLEN", key]).unwrap();
+    assert_eq!(behind, SlotSet::from_iter([key_slot(b"queue")]));
+    assert_eq!((b.0.run::<u8>(&["EXISTS", "hash"]).unwrap(), length("list"), length("queue")), (0, 2, 3));
+    assert_eq!(b.merge(a, &behind).unwrap_err().code(), Some("OOM"));
+    run(a.0, "LPOP queue 2");
+    b.merge(a, &behind).unwrap();
+    assert_eq!(length("queue"), 1);
 }

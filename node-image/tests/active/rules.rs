@@ -1,6 +1,7 @@
 //! The rules that docs/active-active.md states, each by streams and by copies.
 
 use kv_core::slot::SlotSet;
+use kv_crdt::{Admission, Content, Context, Update, Wire};
 use kv_data::active;
 use kv_data::command::ROWS;
 use kv_data::command::row::Merge;
@@ -51,6 +52,10 @@ fn writes_that_did_not_know_of_each_other() {
         ("SET k v PX 50", "PERSIST k", "DEL k", "EXISTS k", ":0"),
         ("SET k v", "EXPIRE k 100", "DEL k", "SADD k m; TTL k", ":-1"),
         ("INCR k; PEXPIRE k 50", "INCR k", "DEL k", "EXISTS k", ":0"),
+        ("SET k 0 PX 50; INCR k", "INCR k", "DEL k", "EXISTS k", ":0"),
+        ("INCR k; EXPIREAT k 4000000001", "INCR k", "DEL k", "EXPIRETIME k", ":4000000001"),
+        ("INCR k; EXPIREAT k 4000000001", "INCR k", "DEL k; INCR k", "EXPIRETIME k", ":-1"),
+        ("INCR k; EXPIREAT k 4000000001", "INCR k; PERSIST k", "DEL k", "EXPIRETIME k", ":-1"),
         ("HSET k f 1; PEXPIRE k 50; HSET k g 1", "HSET k h 1", "HDEL k f", "EXISTS k", ":0"),
         ("ZADD k 1 m", "ZADD k 5 m", "ZADD k 3 m", "ZSCORE k m", "3"),
         ("ZADD k 1 m", "ZINCRBY k 0.5 m", "ZADD k INCR 2 m", "ZSCORE k m", "3.5"),
@@ -139,8 +144,11 @@ fn what_does_not_merge_is_written_at_the_primary_only() {
         assert!(sites[0].run(line).contains("is not available in an active-active cluster"), "{line}");
     }
     assert_eq!(sites[1].atoms(), before);
-    sites[0].writer.awaits_primary = true;
-    assert!(["RPUSH l b", "SET l v"].iter().all(|line| sites[0].run(line).starts_with("-TRYAGAIN")));
+    for awaits in [(true, false), (false, true)] {
+        (sites[0].writer.awaits_primary, sites[0].writer.awaits_peers) = awaits;
+        assert!(["RPUSH l b", "SET l v"].iter().all(|line| sites[0].run(line).starts_with("-TRYAGAIN")));
+        assert_eq!(sites[0].run("SET s w"), "+OK");
+    }
     heal(&mut sites, false);
 }
 
@@ -172,6 +180,38 @@ fn an_expired_key_stays_hidden_until_the_other_site_was_heard() {
     sites[1].tidy(START_MS + 5000);
     heal(&mut sites, false);
     assert_eq!((sites[1].run("GET late"), sites[0].keyspace.total()), ("v".to_owned(), 2));
+}
+
+#[test]
+fn a_late_increment_expires_though_the_other_site_has_not_waited_for_it() {
+    for by_copies in [false, true] {
+        let mut sites = apart("INCR k; PEXPIRE k 1000", "DEL none", "DEL none", false);
+        sites[0].run("INCR k");
+        sites.iter_mut().for_each(|site| site.now += 5000);
+        sites[1].tidy(u64::MAX);
+        heal(&mut sites, by_copies);
+        assert_eq!(sites[0].run("EXISTS k"), ":0");
+        sites[0].tidy(u64::MAX);
+        heal(&mut sites, by_copies);
+        assert_eq!(sites[1].keyspace.total(), 0);
+    }
+}
+
+#[test]
+fn a_value_that_cannot_be_read_is_refused() {
+    let (mut first, other) = (Site::new(0, 1), Site::new(1, 2));
+    first.run("RPUSH l a");
+    let spoil = |content: &mut Content<'_>| {
+        if let Content::Value { bytes, .. } = content {
+            bytes.to_mut()[0] = 0xee;
+        }
+    };
+    let Ok(Update::Delta(mut delta)) = Update::decode(&first.stream[0].1) else { panic!("a write") };
+    spoil(&mut delta.changes[0].adds[0].content);
+    let mut copy = active::copy(&first.keyspace, delta.slot, Context::default()).unwrap();
+    spoil(&mut copy.missing[0].atom.content);
+    assert_eq!(active::admit(&other.keyspace, b"l", &Update::Delta(delta).encode()), Ok(Admission::Behind));
+    assert!(active::merge(&other.keyspace, &copy).unwrap_err().to_string().contains("cannot be read"));
 }
 
 #[test]

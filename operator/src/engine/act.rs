@@ -17,7 +17,7 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
-use super::{Engine, MAP_BYTES, PASSWORD, Wanted, config, execute, lost, tiering};
+use super::{Engine, MAP_BYTES, PASSWORD, Wanted, config, execute, lost, site_directives, tiering};
 use crate::crd::TIERING;
 use crate::force::{self, Force};
 use crate::provider::{Login, Provider};
@@ -92,10 +92,8 @@ impl<P: Provider + 'static> Engine<P> {
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
             if let Step::Do(action, reason) = &shard.step {
-                // A node that has not heard of the sites would take writes at a standby.
-                if self.tiering.holds(action, observed)
-                    || (self.has_sites() && self.awaits_directives(action, observed))
-                {
+                let awaits = |mode| site_directives::holds(mode, action, observed, &self.tiering.awaited);
+                if self.tiering.holds(action, observed) || self.site_mode().is_some_and(awaits) {
                     continue;
                 }
                 let (action, reason, index) = (action.clone(), reason.clone(), shard.index);
@@ -117,15 +115,6 @@ impl<P: Provider + 'static> Engine<P> {
                 });
             }
         }
-    }
-
-    /// Whether an action would found a shard, or elect a master, before that master has got any directives since its start.
-    fn awaits_directives(&self, action: &Action, observed: &Observed) -> bool {
-        let Action::Accept { config, .. } = action else { return false };
-        let mut reports =
-            observed.shards.iter().flat_map(|shard| &shard.nodes).filter_map(|node| node.report.as_ref());
-        self.tiering.awaited.contains(&config.master)
-            && reports.any(|report| report.id == config.master && report.config_digest.is_empty())
     }
 
     /// Sends the cluster map to the nodes that do not have it.

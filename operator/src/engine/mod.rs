@@ -57,6 +57,7 @@ mod seen;
 mod settling;
 mod shared_directives;
 mod sight;
+mod site_directives;
 mod steady;
 mod tiering;
 mod tls;

@@ -13,10 +13,11 @@ use kv_core::slot::SlotSet;
 use kv_crdt::protocol::State;
 use tokio::time::sleep;
 
+use super::aside::Aside;
 use super::judge::{self, Reached};
 use super::sort::{Target, sort};
 use super::{Source, command};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::sites::masters::OwnMasters;
 use crate::sites::peer::{PAUSES, PeerMaster};
 use crate::sites::problems::Part;
@@ -41,6 +42,7 @@ pub(super) struct Follower {
     shard: u16,
     pub master: PeerMaster,
     pub own: OwnMasters,
+    pub aside: Aside,
     /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
     position: Option<(String, u64, u64)>,
     /// When the next offset to keep was noted, and that offset. It outlasts a run, since runs are short while slots move.
@@ -69,13 +71,23 @@ pub(super) struct Run {
 pub(super) async fn keep(source: Arc<Source>, shard: u16) {
     let link = Arc::clone(&source.link);
     let (master, own) = (PeerMaster::new(Arc::clone(&link), shard), OwnMasters::new(Arc::clone(&link.nodes)));
-    let mut follower = Follower { source, shard, master, own, position: None, trail: None, rest: RETRY.0 };
+    let mut follower = Follower {
+        source,
+        shard,
+        master,
+        own,
+        aside: Aside::default(),
+        position: None,
+        trail: None,
+        rest: RETRY.0,
+    };
     loop {
         let outcome = match follower.begin().await {
             Ok(Some(run)) => follower.follow(run).await,
             // The other tasks say why, if a user has to know.
             outcome => outcome.map(drop),
         };
+        link.problems.note(Part::Copy(shard), None);
         link.problems.note(Part::Stream(shard), outcome.as_ref().err());
         follower.rest = if outcome.is_ok() { RETRY.0 } else { (follower.rest * 3 / 2).min(RETRY.1) };
         sleep(follower.rest).await;
@@ -130,13 +142,13 @@ impl Follower {
     /// Applies the stream and merges what is behind, until a master changes.
     async fn follow(&mut self, mut run: Run) -> Result<()> {
         let Some((replid, mut kept, mut applied)) = self.position.clone() else { return Ok(()) };
-        let terms: BTreeMap<_, _> =
-            run.own.iter().map(|master| (master.status.shard, master.term.clone())).collect();
+        let terms = judge::terms(&run.own);
         let (mut units, mut samples, mut confirmed) =
             (Units::default(), Samples::default(), run.source.status.head.confirmed);
         let mut last_turn = Instant::now();
-        // When the contexts were last asked for, and those that wait for the stream to reach their offset.
-        let (mut asked_contexts, mut contexts, mut has_compared) = (None::<Instant>, None, false);
+        // The slot whose context is asked for next, and the contexts that wait for the stream to reach their offset.
+        let (mut next_context, mut contexts) = (Some(0), None);
+        let mut compared = None::<Instant>;
         while judge::has_terms(&self.source.own(), &terms) {
             let (asked, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
             let pieces =
@@ -167,12 +179,13 @@ impl Follower {
             }
             self.trail.get_or_insert_with(|| (Instant::now(), applied));
 
-            if contexts.is_none() && asked_contexts.is_none_or(|asked| asked.elapsed() >= COMPARING) {
-                let (state, bytes) = self.master.contexts(&run.site).await?;
+            let again = compared.filter(|at| at.elapsed() >= COMPARING).map(|_| 0);
+            if let Some(first) = next_context.or(again).filter(|_| contexts.is_none()) {
+                let ((state, next), bytes) = self.master.contexts(&run.site, first).await?;
                 if !run.is_source(&state) {
                     return Ok(());
                 }
-                (asked_contexts, contexts) = (Some(Instant::now()), Some((state.status.head.end, bytes)));
+                (next_context, contexts) = (next, Some((state.status.head.end, bytes)));
             }
             if let Some((_, bytes)) = contexts.take_if(|(end, _)| *end <= applied) {
                 let mut units = Units::default();
@@ -180,19 +193,27 @@ impl Follower {
                 for piece in bytes.chunks(PIECE / 4) {
                     self.deliver(&mut run, &mut units, piece).await?;
                 }
-                has_compared = true;
+                if next_context.is_none() {
+                    compared = Some(Instant::now());
+                }
             }
+            let has_compared = compared.is_some();
 
             let (is_at_end, mut has_merged) = (length < PIECE, false);
             if is_at_end || last_turn.elapsed() >= TURN {
-                has_merged = self.merge(&mut run).await?;
+                has_merged = self.merge(&mut run).await;
                 last_turn = Instant::now();
             }
             let behind = run.behind.iter().map(SlotSet::len).sum();
             let reached =
                 (has_compared && behind == 0).then(|| samples.take(|(end, _)| *end <= applied)).flatten();
             self.show(&run, &terms, behind, reached.map(|(_, reached)| reached));
-            if has_merged || (has_compared && behind == 0) {
+            if has_compared {
+                self.aside.keep(&run.behind);
+                let problem = self.aside.problem(self.source.name()).map(Error::Sites);
+                self.source.link.problems.note(Part::Copy(self.shard), problem.as_ref());
+            }
+            if has_merged || (has_compared && behind == self.aside.len()) {
                 self.source.link.problems.note(Part::Stream(self.shard), None);
                 self.rest = RETRY.0;
             }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use kv_core::control::digest;
 use kv_core::sites::{Hindrance, Status, check_peer};
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::State;
@@ -28,6 +29,11 @@ pub(super) struct Progress {
     /// The slots of that state, and the terms of the own masters that have got them.
     pub slots: SlotSet,
     pub terms: BTreeMap<u16, String>,
+}
+
+/// The term of each master, by its shard.
+pub(super) fn terms(own: &[State]) -> BTreeMap<u16, String> {
+    own.iter().map(|master| (master.status.shard, master.term.clone())).collect()
 }
 
 /// Whether these masters still have these terms, and so all that they were given.
@@ -65,6 +71,22 @@ impl Libraries {
         (self.replid, self.digest) = (status.head.replid.clone(), status.libraries_digest.clone());
         self.have_changed
     }
+}
+
+/// The master of another site that gives a primary its libraries back, and the own masters that have lost them. These have taken no
+/// client's `FUNCTION` command since they started empty.
+pub(super) fn lost_libraries<'a>(own: &'a [State], peer: &'a [State]) -> Option<(&'a State, Vec<&'a State>)> {
+    let has_any = |master: &State| master.status.libraries_digest != digest(b"");
+    let has_lost = |master: &&State| {
+        master.awaits_peers && master.status.wish.primary == master.status.wish.site && !has_any(master)
+    };
+    let source = peer.iter().find(|master| !master.status.slots.is_empty() && has_any(master))?;
+    Some((source, own.iter().filter(has_lost).collect::<Vec<_>>())).filter(|(_, targets)| !targets.is_empty())
+}
+
+/// Whether all masters that have started empty were offered the libraries of a site, which happened under these terms.
+pub(super) fn were_offered(own: &[State], terms: &BTreeMap<u16, String>) -> bool {
+    own.iter().all(|master| !master.awaits_peers || terms.get(&master.status.shard) == Some(&master.term))
 }
 
 /// Whether the other site has this one among its peers.
@@ -132,6 +154,27 @@ mod tests {
         assert_eq!(both, Some(Reached { asked, now_ms: 60 }));
         assert_eq!(reached(&own, followers.iter().skip(1)), None);
         assert_eq!(reached(&[State { term: "u".into(), ..own[0].clone() }], followers.iter()), None);
+    }
+
+    #[test]
+    fn only_a_primary_that_has_started_empty_takes_libraries_and_before_it_has_caught_up() {
+        let with = |site, libraries: &[u8], awaits_peers| {
+            let mut state = State { awaits_peers, ..master(site, "other") };
+            state.status.libraries_digest = digest(libraries);
+            [state]
+        };
+        for (own, theirs, takes) in [
+            (with("eu", b"", true), &b"some"[..], true),
+            (with("eu", b"", true), b"", false),
+            (with("eu", b"", false), b"some", false),
+            (with("eu", b"own", true), b"some", false),
+            (with("ap", b"", true), b"some", false),
+        ] {
+            assert_eq!(lost_libraries(&own, &with("us", theirs, false)).is_some(), takes, "{own:?}");
+        }
+        let (empty, earlier) = (with("eu", b"", true), [(0, "earlier".to_owned())].into());
+        assert!(were_offered(&empty, &terms(&empty)) && !were_offered(&empty, &earlier));
+        assert!(were_offered(&with("eu", b"", false), &earlier));
     }
 
     #[test]

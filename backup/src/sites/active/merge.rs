@@ -1,30 +1,46 @@
 //! Merges slots that are behind with copies from the other site. A copy has only what the own master lacks.
 
-use kv_core::slot::SlotSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use kv_core::slot::{Slot, SlotSet};
 
 use super::command;
 use super::follow::{Follower, Run};
 use crate::error::Result;
 use crate::sites::own::json;
-use crate::sites::peer::IN_FLIGHT;
+use crate::sites::peer::{IN_FLIGHT, unpacked_length};
 
 /// The least and the most slots in one request. The answer covers as many of them as are quickly copied.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);
 
-/// After an answer of more bytes only one request is on its way, since all answers are in memory together.
+/// After an answer of more bytes only one request is on its way, since all answers are in memory together. Of all such answers only one
+/// is unpacked at a time.
 const LONG: usize = 4 << 20;
 
 impl Follower {
-    /// Merges some slots. Returns false if none is behind, or other shards have the turn.
+    /// Merges some slots. Returns false if none is to be merged now, other shards have the turn, or that has failed.
+    ///
+    /// After a failure one slot is asked for at a time. If that fails, too, it is put aside.
+    pub(super) async fn merge(&mut self, run: &mut Run) -> bool {
+        let (link, began) = (Arc::clone(&self.source.link), Instant::now());
+        let chosen = self.aside.choose(&run.behind, run.width * run.depth, began);
+        let Some(((index, slots), _turn)) = chosen.zip(link.copies.try_acquire().ok()) else {
+            return false;
+        };
+        let Err(error) = self.merge_slots(run, index, &slots).await else { return true };
+        if let [slot] = *slots {
+            self.aside.put(slot, error.problem(), began.elapsed(), Instant::now());
+        }
+        (run.width, run.depth) = (1, 1);
+        false
+    }
+
+    /// Merges the first of these slots, which belong to the own master with this index.
     ///
     /// No update of the stream comes between a copy and its merge: the master would pass over it, and the copy would lack it.
-    pub(super) async fn merge(&mut self, run: &mut Run) -> Result<bool> {
-        let link = std::sync::Arc::clone(&self.source.link);
-        let found = run.own.iter().zip(&mut run.behind).find(|(_, behind)| !behind.is_empty());
-        let Some(((state, behind), _turn)) = found.zip(link.copies.try_acquire().ok()) else {
-            return Ok(false);
-        };
-        let slots: Vec<_> = behind.iter().take(run.width * run.depth).collect();
+    async fn merge_slots(&mut self, run: &mut Run, index: usize, slots: &[Slot]) -> Result<()> {
+        let Some((state, behind)) = run.own.get(index).zip(run.behind.get_mut(index)) else { return Ok(()) };
         let (master, mut wanted) = (self.own.of(state.status.shard), Vec::new());
         for part in slots.chunks(run.width) {
             let mut ask = command(master, "WANTED", state);
@@ -32,10 +48,16 @@ impl Follower {
             wanted.push(master.offer(&ask, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
         }
         let (mut widest, mut longest) = (0, 0);
-        for (covered, copies) in self.master.copies(&run.site, &wanted).await? {
-            master.offer(command(master, "MERGE", state).bytes(&copies), copies.len(), |_, _| Ok(())).await?;
+        for reply in self.master.copies(&run.site, &wanted).await? {
+            let length = unpacked_length(&reply);
+            let _turn = if length > LONG { Some(self.source.unpacking.lock().await) } else { None };
+            let (mut merge, (covered, copies)) =
+                (command(master, "MERGE", state), self.master.unpack_copies(&reply)?);
+            merge.bytes(&copies);
+            drop((reply, copies));
+            master.offer(&merge, length, |_, _| Ok(())).await?;
             *behind = std::mem::take(behind).without(&covered);
-            longest = longest.max(copies.len());
+            longest = longest.max(length);
             (widest, run.merged) = (widest.max(covered.len()), run.merged + covered.len());
         }
         run.depth = if longest > LONG { 1 } else { (2 * run.depth).min(IN_FLIGHT) };
@@ -47,6 +69,6 @@ impl Follower {
                 self.source.name()
             );
         }
-        Ok(true)
+        Ok(())
     }
 }

@@ -7,9 +7,10 @@
 //! | module | contents |
 //! |---|---|
 //! | `follow`, `sort` | a shard's stream becomes batches of updates for the own shards |
-//! | `merge` | slots that are behind are merged with copies |
+//! | `merge`, `aside` | slots that are behind are merged with copies; those that fail wait |
 //! | `judge` | whether two sites fit, and up to when one has the writes of the other |
 
+mod aside;
 mod follow;
 mod judge;
 mod merge;
@@ -49,6 +50,10 @@ struct Source {
     own: watch::Receiver<Arc<[State]>>,
     /// By the shard of that site.
     progress: Mutex<BTreeMap<u16, Progress>>,
+    /// The terms under which the own masters have last got the libraries that they need of that site.
+    offered: Mutex<BTreeMap<u16, String>>,
+    /// Held while a long copy of any site is unpacked and merged.
+    unpacking: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Source {
@@ -70,8 +75,17 @@ fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
 
 /// Runs the link for ever.
 pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
-    let publish = watch::Sender::default();
-    let source = |link| Arc::new(Source { link, own: publish.subscribe(), progress: Mutex::default() });
+    let (publish, unpacking) = (watch::Sender::default(), Arc::default());
+    let source = |link| {
+        let (progress, offered) = Default::default();
+        Arc::new(Source {
+            link,
+            own: publish.subscribe(),
+            progress,
+            offered,
+            unpacking: Arc::clone(&unpacking),
+        })
+    };
     let sources: Vec<_> = links.into_iter().map(source).collect();
     let reading =
         sources.iter().map(async |source| tokio::join!(read(source), source.link.peer.follow_masters()));
@@ -95,7 +109,8 @@ async fn tend(
         let (mut peers, mut heard) = (BTreeMap::new(), Heard::default());
         for source in sources {
             let (name, progress) = (source.name(), lock(&source.progress));
-            let now = judge::reached(&own, progress.values());
+            let now = judge::reached(&own, progress.values())
+                .filter(|_| judge::were_offered(&own, &lock(&source.offered)));
             newest.extend(now.map(|now| (name, now.asked)));
             heard.sites.extend(now.map(|now| (name.clone(), now.now_ms)));
             let report = PeerReport {
@@ -105,14 +120,16 @@ async fn tend(
             };
             peers.insert(name.clone(), report);
         }
-        let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
-        state.facts().report.sites =
-            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() });
-        if told.elapsed() >= TELLING {
+        // So a site that is reported as in sync takes all writes.
+        let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
+        if is_awaited || told.elapsed() >= TELLING {
             told = Instant::now();
             let failure = tell(&mut masters, &own, &heard).await.err();
             problems.note(Part::Orders, failure.as_ref());
         }
+        let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
+        state.facts().report.sites =
+            Some(SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() });
         sleep(PERIODS.0).await;
     }
 }
@@ -144,15 +161,19 @@ async fn read(source: &Arc<Source>) {
         let mut outcome = Ok(());
         if fits.is_ok() && is_whole(&own) && judge::is_named(&own, &peer) {
             outcome = theirs.take_users(&mut masters, &own, &peer).await;
-            outcome =
-                outcome.and(take_libraries(&mut masters, &mut theirs, &own, &peer, &mut libraries).await);
+            let taken = take_libraries(&mut masters, &mut theirs, &own, &peer, &mut libraries).await;
+            if taken.is_ok() && is_whole(&peer) {
+                *lock(&source.offered) = judge::terms(&own);
+            }
+            outcome = outcome.and(taken);
         }
         link.problems.note(Part::Extras, outcome.err().as_ref());
         sleep(if shards.is_empty() { PERIODS.0 } else { PERIODS.1 }).await;
     }
 }
 
-/// Gives all own shards the libraries of the first shard of this site, if it is the primary.
+/// Gives all own shards the libraries of the first shard of this site, if it is the primary. If it is not, it may have those that the own
+/// primary has lost.
 async fn take_libraries(
     masters: &mut OwnMasters,
     theirs: &mut PeerMasters,
@@ -160,6 +181,10 @@ async fn take_libraries(
     peer: &[State],
     seen: &mut Libraries,
 ) -> Result<()> {
+    if let Some((source, targets)) = judge::lost_libraries(own, peer) {
+        let Some(source) = theirs.all.get_mut(&source.status.shard) else { return Ok(()) };
+        return give_libraries(masters, &targets, &source.libraries().await?).await;
+    }
     let first = peer.iter().find(|master| !master.status.slots.is_empty()).filter(|_| is_whole(peer));
     let Some(first) = first.filter(|first| first.status.wish.primary == first.status.wish.site) else {
         return Ok(());
@@ -178,10 +203,14 @@ async fn take_libraries(
     if payload == dump_libraries(&[]) && !have_changed {
         return Ok(());
     }
+    give_libraries(masters, &targets, &payload).await
+}
+
+async fn give_libraries(masters: &mut OwnMasters, targets: &[&State], payload: &[u8]) -> Result<()> {
     for state in targets {
         let master = masters.of(state.status.shard);
         master
-            .offer(command(master, "FUNCTIONS", state).bytes(&payload), payload.len(), |_, _| Ok(()))
+            .offer(command(master, "FUNCTIONS", state).bytes(payload), payload.len(), |_, _| Ok(()))
             .await?;
     }
     Ok(())

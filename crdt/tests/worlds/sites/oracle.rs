@@ -1,6 +1,7 @@
 //! What a site must show, from the clients' writes that it has. The oracle knows no atoms, contexts or runs: it keeps every write for
 //! ever, with the earlier ones that it has replaced, and adds up single increments. Of the rules it only takes the dot of each write.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use kv_crdt::{Dot, Kind};
@@ -28,8 +29,13 @@ fn each(mut writes: Writes) -> impl Iterator<Item = usize> {
 
 #[derive(Debug)]
 enum Effect {
-    Value { text: String, is_list: bool, expire_at: u64 },
-    Increment(i64),
+    Value {
+        text: String,
+        is_list: bool,
+        expire_at: u64,
+    },
+    /// With the time to live that its site showed.
+    Increment(i64, u64),
     Expiry(u64),
     Removal,
 }
@@ -129,7 +135,7 @@ impl Oracle {
         });
         let increments = |among| {
             self.all(among).filter_map(|write| match write.effect {
-                Effect::Increment(by) if write.place == place => Some((write, by)),
+                Effect::Increment(by, _) if write.place == place => Some((write, by)),
                 _ => None,
             })
         };
@@ -146,6 +152,18 @@ impl Oracle {
         Some(Expected::Sum(least..=most))
     }
 
+    /// When a counter expires that has lost all writes of its time to live: once each writer expects it to be gone.
+    fn expected_end(&self, live: Writes) -> u64 {
+        let by_origin: BTreeMap<_, _> = self
+            .all(live)
+            .filter_map(|write| match write.effect {
+                Effect::Increment(_, end) if write.place.0 == Kind::Whole => Some((write.dot.origin, end)),
+                _ => None,
+            })
+            .collect();
+        by_origin.into_values().reduce(|a, b| if a.min(b) == 0 { 0 } else { a.max(b) }).unwrap_or(0)
+    }
+
     pub fn view(&self, has: Has, key: Key) -> Option<View<Expected<'_>>> {
         let live = self.live(has.all, key) & !has.evicted;
         let order = [Kind::Whole, Kind::Hash, Kind::Set, Kind::SortedSet];
@@ -154,7 +172,7 @@ impl Oracle {
         let expiries = self.all(live).filter(|write| write.place.0 == Kind::Expiry);
         let expire_at = match expiries.chain(whole).max_by_key(|write| write.dot).map(|write| &write.effect) {
             Some(Effect::Value { expire_at, .. } | Effect::Expiry(expire_at)) => *expire_at,
-            _ => 0,
+            _ => self.expected_end(live),
         };
         let is_list = whole.is_some_and(|write| matches!(write.effect, Effect::Value { is_list: true, .. }));
         let values = std::array::from_fn(|element| self.value(has.all, live, (kind, element)));
@@ -221,7 +239,9 @@ impl Oracle {
                 ((kind, name), Effect::Removal, at((kind, name)))
             }
             (Command::Remove(..) | Command::Delete, _) => (whole, Effect::Removal, live),
-            (&Command::Increment(kind, name, by), _) => ((kind, name), Effect::Increment(by), hidden),
+            (&Command::Increment(kind, name, by), _) => {
+                ((kind, name), Effect::Increment(by, view.as_ref().map_or(0, |view| view.expire_at)), hidden)
+            }
             (&Command::Expire(time), _) => (expiry, Effect::Expiry(time), at(expiry)),
         };
         let bit = 1 << self.writes.len();

@@ -29,11 +29,11 @@ pub(super) const IDLE_BUFFER: usize = 512;
 /// Below this size a buffer is not worth shrinking.
 const SPARE: usize = 64 * 1024;
 
-/// The longest argument in a request of a node, in bytes.
+/// The longest argument in a request of the operator or a node, in bytes.
 const PEER_BULK: usize = 64 * 1024 * 1024;
 
-/// The same for the control user, as which the link of a site sends the copy of a slot.
-const CONTROL_BULK: usize = 1024 * 1024 * 1024;
+/// The same for the control user at an active-active site, as which the link sends the copy of a slot.
+const COPY_BULK: usize = 512 * 1024 * 1024;
 
 /// The output limit for the operator and for nodes.
 static PEER_OUTPUT: OutputLimit =
@@ -384,7 +384,6 @@ impl Client {
     pub fn most_input(&self, tunables: &Tunables) -> usize {
         match self.user {
             _ if self.is_applied() => usize::MAX,
-            User::Operator => CONTROL_BULK + PEER_BULK,
             user if user.is_peer() => 2 * PEER_BULK,
             _ => tunables.query_buffer,
         }
@@ -397,10 +396,16 @@ impl Client {
             // These limits change when the client logs in.
             User::Nobody => Limits::UNAUTHENTICATED,
             _ if self.is_applied() => Limits::trusted(usize::MAX / 4),
-            User::Operator => Limits::trusted(CONTROL_BULK),
             user if user.is_peer() => Limits::trusted(PEER_BULK),
             _ => tunables.limits,
         }
+    }
+
+    /// What takes the place of [`Client::most_input`] and [`Client::request_limits`] if this client may send copies of slots.
+    #[inline]
+    pub(super) fn copy_limits(&self, is_active_site: bool) -> Option<(usize, Limits)> {
+        let may_send = is_active_site && self.user == User::Operator && !self.is_applied();
+        may_send.then(|| (COPY_BULK + PEER_BULK, Limits::trusted(COPY_BULK)))
     }
 
     /// Whether the waiting output exceeds its limits.

@@ -367,7 +367,10 @@ impl Server {
     /// Closes a client whose request is too large.
     pub(super) fn bound_input(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get(key) else { return };
-        if client.input.len() + client.request.memory() > client.most_input(&self.tunables) {
+        let most = client
+            .copy_limits(self.is_active_site())
+            .map_or_else(|| client.most_input(&self.tunables), |(most, _)| most);
+        if client.input.len() + client.request.memory() > most {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
             self.stats.query_limit_disconnections += 1;
             self.clients.doom(key);
@@ -566,8 +569,11 @@ impl Server {
         mut start: usize,
         batch: &mut Batch,
     ) -> (usize, Stop) {
+        let is_active_site = self.is_active_site();
         let Some(client) = self.clients.get_mut(key) else { return (0, Stop::Incomplete) };
-        let limits = client.request_limits(&self.tunables);
+        let limits = client
+            .copy_limits(is_active_site)
+            .map_or_else(|| client.request_limits(&self.tunables), |(_, limits)| limits);
         let most = if client.user == User::Nobody { 1 } else { BATCH };
         let (table, usual) = (client.table(), !client.sentinel);
         for count in 0..most {

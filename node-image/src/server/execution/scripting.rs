@@ -15,7 +15,7 @@ use crate::script::{
     Digest, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end, heed_signals,
 };
 use crate::server::connections::combined::keys_of;
-use crate::server::gate::admission::{Verdict, out_of_memory};
+use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
 use crate::server::{Client, ClientKey, Replies, Server};
 
@@ -416,7 +416,7 @@ impl Run<'_> {
         let changes = spec.flags.contains(Flags::WRITE);
         if !(changes && self.changed) {
             if spec.flags.contains(Flags::DENYOOM) && !self.rules.roomy {
-                return Err(out_of_memory());
+                return Err(server.memory_refusal());
             }
             match server.allow(spec.flags.difference(Flags::DENYOOM)) {
                 Err(error) if self.rules.allows_stale && error.to_string().starts_with("MASTERDOWN") => {

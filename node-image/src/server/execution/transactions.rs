@@ -11,7 +11,7 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::keyspace::{At, Ticket};
 use crate::resp::Protocol;
 use crate::server::connections::combined::keys_of;
-use crate::server::gate::admission::{Verdict, out_of_memory};
+use crate::server::gate::admission::Verdict;
 use crate::server::gate::rights::Moment;
 use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
@@ -222,7 +222,7 @@ impl Server {
             "exec" => self.check_exec(client, open),
             "discard" | "quit" | "reset" => Verdict::Run,
             // Only a master checks the memory. A command that makes the node a replica must not be refused.
-            _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(out_of_memory()),
+            _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(self.memory_refusal()),
             _ if self.keyspace.is_active() => {
                 self.check_merge(spec, args).map_or_else(Verdict::Refuse, |()| Verdict::Queue)
             }

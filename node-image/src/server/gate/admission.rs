@@ -329,7 +329,7 @@ impl Server {
             return refuse("NOREPLICAS Not enough good replicas to write.");
         }
         if flags.contains(Flags::DENYOOM) && self.out_of_memory() {
-            return Verdict::Refuse(out_of_memory());
+            return Verdict::Refuse(self.memory_refusal());
         }
         Verdict::Run
     }
@@ -386,6 +386,18 @@ impl Server {
     /// Whether this node follows a source, but has no data yet that clients could read.
     fn awaits_source(&self) -> bool {
         self.source().is_some() && self.routing.data() <= DataState::Syncing && self.keyspace.is_empty()
+    }
+
+    /// The error for a client's write that finds no memory.
+    #[cold]
+    pub(in crate::server) fn memory_refusal(&self) -> CommandError {
+        let refusal = out_of_memory();
+        if self.keyspace.is_active() && self.tunables.eviction_policy.is_some() {
+            return CommandError::text(format!(
+                "{refusal} An active-active site evicts only strings that are no numbers."
+            ));
+        }
+        refusal
     }
 
     /// Whether this replica's data is too old for reads.

@@ -66,6 +66,8 @@ impl Server {
 
     /// Takes in the operator's directives.
     pub(super) fn take_active_wish(&mut self) {
+        // What the site has written without peers needs none of the new ones.
+        self.mark_caught_up();
         let (settings, [site, primary, _]) = (&self.config.settings, DIRECTIVES);
         let sites = &mut self.replication.sites;
         sites.is_wished = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
@@ -76,6 +78,35 @@ impl Server {
         sites.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
         sites.writer.awaits_primary = false;
         self.activate();
+        self.review_caught_up();
+    }
+
+    /// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
+    fn slots_to_catch_up(&self) -> Option<&SlotSet> {
+        let slots = &self.routing.config()?.slots;
+        (self.keyspace.is_active() && !active::have_caught_up(&self.keyspace, slots)).then_some(slots)
+    }
+
+    fn review_caught_up(&mut self) {
+        self.replication.sites.writer.awaits_peers =
+            !self.replication.sites.peers.is_empty() && self.slots_to_catch_up().is_some();
+    }
+
+    /// Notes in the data that this shard has had the writes of all sites, if that is so. Failovers, restarts and moves keep that.
+    ///
+    /// An empty site without peers may replace a lost one, and be about to get them. So it has caught up only once it has keys.
+    pub(super) fn mark_caught_up(&mut self) {
+        let Sites { is_wished, peers, heard, .. } = &self.replication.sites;
+        let has_all = match peers.as_slice() {
+            [] => *is_wished && !self.keyspace.is_empty(),
+            _ => peers.iter().all(|peer| heard.sites.contains_key(peer)),
+        };
+        if let Some(slots) = self.slots_to_catch_up().filter(|_| has_all && self.may_originate()) {
+            let mut updates = Updates::default();
+            updates.push_caught_up(slots);
+            self.take_updates(Cause::Client, &updates);
+        }
+        self.review_caught_up();
     }
 
     /// Makes the data active-active, if it is to be and is empty. Replicas follow their stream.
@@ -92,6 +123,7 @@ impl Server {
         self.activate();
         // What was heard may have been of other slots, or of data that a failover has lost.
         self.replication.sites.heard = Heard::default();
+        self.review_caught_up();
         if self.is_active_site() && self.replication.sites.readers.is_empty() {
             // After a failover the peers need a moment to find this node.
             self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
@@ -186,6 +218,7 @@ impl Server {
         if !self.keyspace.is_active() {
             return;
         }
+        self.mark_caught_up();
         let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
         let most = self.memory_limit().map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
         let began = Instant::now();

@@ -18,6 +18,9 @@ use crate::warning;
 const COPY_BYTES: usize = 1024 * 1024;
 const COPY_TIME: Duration = Duration::from_millis(2);
 
+/// A longer copy is the only one in its answer. So the link knows which slot it is that does not arrive.
+const LONG_COPY: usize = 16 * COPY_BYTES;
+
 /// What the link of another site asks for.
 impl Server {
     /// `STATE`, for all links.
@@ -28,6 +31,7 @@ impl Server {
             status,
             peers: sites.peers.clone(),
             is_active: self.keyspace.is_active(),
+            awaits_peers: sites.writer.awaits_peers,
             term,
             origin: active::origin(&self.keyspace),
             kept: sites.readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),
@@ -62,17 +66,26 @@ impl Server {
         Ok((state, bytes))
     }
 
-    /// `SITESYNC CONTEXTS`.
-    pub(crate) fn contexts_for(&mut self, peer: &str) -> Result<(State, Vec<u8>), CommandError> {
-        let (state, mut out) = (self.state_for(peer)?, Vec::new());
-        for (slot, context) in self.contexts(&state.status.slots).filter(|(_, context)| !context.is_empty()) {
+    /// `SITESYNC CONTEXTS`. Returns the slot before which the contexts end, unless they are the last.
+    pub(crate) fn contexts_for(
+        &mut self,
+        peer: &str,
+        first: u64,
+    ) -> Result<(State, Option<Slot>, Vec<u8>), CommandError> {
+        let (state, mut next, mut out) = (self.state_for(peer)?, None, Vec::new());
+        let slots = state.status.slots.iter().filter(|slot| u64::from(*slot) >= first);
+        for (slot, context) in self.contexts(slots).filter(|(_, context)| !context.is_empty()) {
+            if out.len() >= COPY_BYTES {
+                next = Some(slot);
+                break;
+            }
             encode(&mut out, &[COMMAND.as_bytes(), b"", &Update::Context(slot, context).encode()]);
         }
-        Ok((state, out))
+        Ok((state, next, out))
     }
 
-    fn contexts(&self, slots: &SlotSet) -> impl Iterator<Item = (Slot, Context)> {
-        slots.iter().map(|slot| (slot, active::context(&self.keyspace, slot)))
+    fn contexts(&self, slots: impl Iterator<Item = Slot>) -> impl Iterator<Item = (Slot, Context)> {
+        slots.map(|slot| (slot, active::context(&self.keyspace, slot)))
     }
 
     /// `SITESYNC COPY`. Slots that the other site has in full count as covered, and have no copy.
@@ -87,7 +100,12 @@ impl Server {
             if !own.contains(slot) {
                 return Err(moved());
             }
+            let before = out.len();
             active::copy(&self.keyspace, slot, base).into_iter().for_each(|copy| copy.write(&mut out));
+            if out.len() - before > LONG_COPY && !covered.is_empty() {
+                out.truncate(before);
+                break;
+            }
             covered.insert(slot);
             if out.len() >= COPY_BYTES || began.elapsed() >= COPY_TIME {
                 break;
@@ -125,18 +143,26 @@ impl Server {
     }
 
     /// `KV SITE UPDATE`, with keys and updates in turn. Returns the slots that are behind.
+    ///
+    /// A full node leaves the slots behind that would grow, and goes on with the others. So removals still reach it.
     pub(crate) fn take_peer_updates(&mut self, term: &str, words: &[&[u8]]) -> Result<SlotSet, CommandError> {
         self.check_term(term)?;
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
         let slots = pairs.iter().map(|[_, update]| Update::slot(update).ok_or(kv_crdt::Malformed));
         let slots = slots.collect::<Result<Vec<_>, _>>()?;
         slots.iter().try_for_each(|slot| self.check_slot(*slot))?;
+        let mut growing = SlotSet::default();
         if self.is_full_for_sites() {
-            return Err(out_of_memory());
+            for ([key, update], slot) in pairs.iter().zip(&slots) {
+                if active::grows(update) && active::admit(&self.keyspace, key, update)? != Admission::Known {
+                    growing.insert(*slot);
+                }
+            }
         }
-        let (mut behind, mut outcome) = (SlotSet::default(), Ok(()));
+        let (mut behind, mut outcome) = (growing.clone(), Ok(()));
         self.atomically(|server| {
-            outcome = pairs.iter().zip(slots).try_for_each(|([key, update], slot)| {
+            let mut taken = pairs.iter().zip(slots).filter(|(_, slot)| !growing.contains(*slot));
+            outcome = taken.try_for_each(|([key, update], slot)| {
                 let is_behind = match active::admit(&server.keyspace, key, update)? {
                     Admission::Known => false,
                     Admission::Behind => true,
@@ -167,7 +193,7 @@ impl Server {
     pub(crate) fn wanted(&mut self, term: &str, slots: &SlotSet) -> Result<Vec<u8>, CommandError> {
         self.check_term(term)?;
         slots.iter().try_for_each(|slot| self.check_slot(slot))?;
-        Ok(self.contexts(slots).collect::<Vec<_>>().encode())
+        Ok(self.contexts(slots.iter()).collect::<Vec<_>>().encode())
     }
 
     /// `KV SITE MERGE`. Each slot is one transaction.
@@ -177,7 +203,7 @@ impl Server {
         while !rest.0.is_empty() {
             let copy: SlotCopy<'_> = rest.read()?;
             self.check_slot(copy.slot)?;
-            if !copy.missing.is_empty() && self.is_full_for_sites() {
+            if self.is_full_for_sites() && active::grows_by_merge(&self.keyspace, &copy) {
                 return Err(out_of_memory());
             }
             if !copy.fits(&active::context(&self.keyspace, copy.slot)) {
@@ -199,6 +225,7 @@ impl Server {
     pub(crate) fn note_heard(&mut self, term: &str, heard: Heard) -> CommandResult {
         self.check_term(term)?;
         self.replication.sites.heard = heard;
+        self.mark_caught_up();
         Ok(())
     }
 

@@ -182,9 +182,9 @@ impl<P: Provider + 'static> Engine<P> {
         self.backups.restoring.as_ref().is_some_and(|restoring| restoring.under_way().is_some())
     }
 
-    /// Whether the spec has `spec.sites`.
-    pub(super) const fn has_sites(&self) -> bool {
-        self.backups.asked.sites.is_some()
+    /// The mode of `spec.sites`, if the spec has that.
+    pub(super) fn site_mode(&self) -> Option<kv_core::sites::Mode> {
+        self.backups.asked.sites.as_ref().map(|sites| sites.mode)
     }
 
     /// The login of the masters at `kv-backup`, without the user, while a restore is under way.
@@ -250,7 +250,7 @@ impl<P: Provider + 'static> Engine<P> {
         let restore =
             self.backups.restoring.as_ref().and_then(|restoring| restoring.order(&control_password));
         let backup = self.backups.asked.backup.clone().filter(|_| restore.is_none());
-        if !is_awake || (backup.is_none() && restore.is_none() && !self.has_sites()) {
+        if !is_awake || (backup.is_none() && restore.is_none() && self.site_mode().is_none()) {
             self.backups.attendant = None;
             return Heard::Nothing;
         }

@@ -84,15 +84,32 @@ async fn a_site_that_has_lost_its_data_gets_it_back() -> Result<()> {
     load.write(&[EU, US], 1000).await;
     load.check(&mesh).await;
     mesh.sites[EU].run(&["FUNCTION", "LOAD", faults::LIBRARY]).await;
-    let has_library = async || mesh.sites[US].ask::<()>(0, &["FCALL", "count", "1", "calls"]).await.is_ok();
-    until("the library", has_library).await;
-    for (site, node) in [(EU, "eu-0-0"), (US, "us-0-0")] {
-        mesh.sites[site].local.kill(node).await?;
-        load.check(&mesh).await;
-        assert!(site == US || has_library().await, "the empty primary has taken the library away");
-        load.write(&[EU, US], 200).await;
-        load.check(&mesh).await;
-    }
+    // The key is in the first shard.
+    let has_library =
+        async |site: usize| mesh.sites[site].ask::<()>(0, &["FCALL", "count", "1", "{b}calls"]).await.is_ok();
+    until("the library", async || has_library(US).await).await;
+    let push = async |item: &str| mesh.sites[EU].ask::<()>(0, &["RPUSH", "{b}queue", item]).await;
+    push("old").await?;
+    mesh.all_say(&["LLEN", "{b}queue"], 1).await;
+
+    mesh.cut(|reader, _| reader == EU);
+    mesh.sites[EU].local.kill("eu-0-0").await?;
+    until("an empty primary", async || {
+        mesh.sites[EU].ask::<u8>(0, &["LLEN", "{b}queue"]).await.is_ok_and(|length| length == 0)
+    })
+    .await;
+    assert_eq!(push("early").await.unwrap_err().code(), Some("TRYAGAIN"));
+    mesh.heal();
+    until("a push", async || push("new").await.is_ok()).await;
+    assert!(has_library(EU).await && has_library(US).await, "a site lacks the library");
+    mesh.all_say(&["LRANGE", "{b}queue", "0", "-1"], ["old", "new"].map(str::to_owned)).await;
+    load.write(&[EU, US], 200).await;
+    load.check(&mesh).await;
+
+    mesh.sites[US].local.kill("us-0-0").await?;
+    load.check(&mesh).await;
+    load.write(&[EU, US], 200).await;
+    load.check(&mesh).await;
     Ok(())
 }
 
@@ -126,4 +143,26 @@ async fn shards_change_under_load_and_the_backup_restores_into_an_ordinary_clust
         assert_eq!(difference(&read(&eu.proxy).await?, &read(&restored.proxy().await?).await?), None);
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slot_that_cannot_be_merged_is_named_and_holds_up_no_other() -> Result<()> {
+    let mesh = Mesh::of(&[ONE, ONE], &json!({})).await?;
+    // The slot of `b` comes before that of `a`.
+    for list in ["b", "a"] {
+        mesh.sites[EU].run(&["RPUSH", list, "first", "second", "third"]).await;
+        mesh.all_say(&["LLEN", list], 3).await;
+    }
+    let (eu, us) = (&mesh.sites[EU], &mesh.sites[US]);
+    us.run(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    for list in ["b", "a"] {
+        eu.run(&["RPUSH", list, "fourth"]).await;
+    }
+    us.says("NoRoomForData", "raise maxmemory").await?;
+    eu.run(&["LPOP", "a", "3"]).await;
+    mesh.all_say(&["LLEN", "a"], 1).await;
+    assert_eq!(us.ask::<u8>(0, &["LLEN", "b"]).await?, 3);
+    us.run(&["CONFIG", "SET", "maxmemory", "0"]).await;
+    mesh.all_say(&["LLEN", "b"], 4).await;
+    mesh.in_sync().await
 }

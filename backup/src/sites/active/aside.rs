@@ -1,0 +1,95 @@
+//! The slots whose merge has failed. They are tried again after the others, and ever less often. Pure.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kv_core::backup::orders::Problem;
+use kv_core::slot::{Slot, SlotSet};
+
+/// The pause after the first failure. It doubles up to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// A pause is at least so many times as long as the attempt, during which the stream has waited.
+const REST: u32 = 10;
+
+#[derive(Debug, Default)]
+pub(super) struct Aside(BTreeMap<Slot, Failure>);
+
+#[derive(Debug)]
+struct Failure {
+    problem: Problem,
+    pause: Duration,
+    until: Instant,
+}
+
+impl Aside {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Takes note of an attempt that has failed now, after so much time.
+    pub(super) fn put(&mut self, slot: Slot, problem: Problem, took: Duration, now: Instant) {
+        let pause = self.0.get(&slot).map_or(PAUSES.0, |last| (2 * last.pause).min(PAUSES.1));
+        self.0.insert(slot, Failure { problem, pause, until: now + pause.max(REST * took) });
+    }
+
+    /// Forgets the slots that are not behind any more.
+    pub(super) fn keep(&mut self, behind: &[SlotSet]) {
+        self.0.retain(|slot, _| behind.iter().any(|slots| slots.contains(*slot)));
+    }
+
+    /// At most so many slots to merge next, and the index of the set that they are from.
+    pub(super) fn choose(&self, behind: &[SlotSet], most: usize, now: Instant) -> Option<(usize, Vec<Slot>)> {
+        let first = |is_wanted: &dyn Fn(Option<&Failure>) -> bool| {
+            behind.iter().enumerate().filter(|(_, slots)| !slots.is_empty()).find_map(|(index, slots)| {
+                let wanted: Vec<_> =
+                    slots.iter().filter(|slot| is_wanted(self.0.get(slot))).take(most).collect();
+                (!wanted.is_empty()).then_some((index, wanted))
+            })
+        };
+        first(&|failure| failure.is_none())
+            .or_else(|| first(&|failure| failure.is_some_and(|it| it.until <= now)))
+    }
+
+    /// What to tell the user about the slots of this site.
+    pub(super) fn problem(&self, site: &str) -> Option<Problem> {
+        let (slot, Failure { problem, .. }) = self.0.first_key_value()?;
+        if problem.reason == "NoRoomForData" {
+            return Some(problem.clone());
+        }
+        let others = if self.0.len() > 1 { ", among others," } else { "" };
+        let message = format!("slot {slot} of {site}{others} cannot be merged: {}", problem.message);
+        Some(Problem { reason: "SlotNotMerged".to_owned(), message })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_that_fails_is_named_and_holds_up_no_other() {
+        let (mut aside, start) = (Aside::default(), Instant::now());
+        let (at, quick) = (|seconds| start + Duration::from_secs(seconds), Duration::ZERO);
+        let failure = || Problem { reason: "NodeFails".into(), message: "too long".into() };
+        let set = |slots: &[Slot]| slots.iter().copied().collect::<SlotSet>();
+        assert_eq!(aside.choose(&[set(&[1, 2, 3]), set(&[9])], 2, start), Some((0, vec![1, 2])));
+        aside.put(1, failure(), quick, start);
+        assert_eq!(aside.choose(&[set(&[1, 2, 3]), set(&[9])], 2, at(5)), Some((0, vec![2, 3])));
+        assert_eq!(aside.choose(&[set(&[1]), set(&[9])], 2, at(5)), Some((1, vec![9])));
+        let problem = aside.problem("us").unwrap();
+        assert_eq!(
+            (&*problem.reason, &*problem.message),
+            ("SlotNotMerged", "slot 1 of us cannot be merged: too long")
+        );
+
+        let next = |aside: &Aside| (0..).find(|time| aside.choose(&[set(&[1])], 2, at(*time)).is_some());
+        assert_eq!(next(&aside), Some(1));
+        aside.put(1, failure(), quick, start);
+        assert_eq!(next(&aside), Some(2));
+        aside.put(1, failure(), Duration::from_secs(60), start);
+        assert_eq!(next(&aside), Some(600));
+        aside.keep(&[set(&[2])]);
+        assert_eq!(aside.problem("us"), None);
+    }
+}

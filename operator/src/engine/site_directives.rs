@@ -1,0 +1,52 @@
+//! Which steps wait until a node has heard of `spec.sites`. Pure.
+
+use std::collections::BTreeSet;
+
+use kv_core::id::NodeId;
+use kv_core::plan::{Action, Observed};
+use kv_core::sites::Mode;
+
+/// Whether an action must wait, since it would found a shard, or elect a master, before that master has got any directives since its
+/// start. The `awaited` nodes have neither taken nor refused theirs.
+///
+/// Such a master would take writes at a standby until they arrive. At an active-active site an empty one would become an ordinary master
+/// for good, by the first write. So it waits also if its directives have failed.
+pub(super) fn holds(mode: Mode, action: &Action, observed: &Observed, awaited: &BTreeSet<NodeId>) -> bool {
+    let Action::Accept { config, .. } = action else { return false };
+    let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
+    nodes.filter_map(|node| node.report.as_ref()).any(|report| {
+        report.id == config.master
+            && report.config_digest.is_empty()
+            && (awaited.contains(&report.id) || (mode == Mode::ActiveActive && report.keys == 0))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::next_pass::tests::shard;
+
+    #[test]
+    fn an_empty_active_active_master_waits_for_its_directives_also_after_they_have_failed() {
+        for (mode, keys, digest, has_failed, waits) in [
+            (Mode::ActiveActive, 0, "", true, true),
+            (Mode::ActiveActive, 0, "digest", false, false),
+            (Mode::ActiveActive, 1, "", false, true),
+            (Mode::ActiveActive, 1, "", true, false),
+            (Mode::Standby, 0, "", false, true),
+            (Mode::Standby, 0, "", true, false),
+        ] {
+            let (_, mut observed) = shard(1, 0);
+            let report = observed.shards[0].nodes[0].report.as_mut().unwrap();
+            (report.keys, report.config_digest) = (keys, digest.to_owned());
+            let (first, config) = (report.id, Box::new(report.config.clone().unwrap()));
+            let awaited = (!has_failed).then_some(first).into_iter().collect();
+            let action = Action::Accept { config, first, then: Vec::new() };
+            assert_eq!(
+                holds(mode, &action, &observed, &awaited),
+                waits,
+                "{mode:?} {keys} {digest} {has_failed}"
+            );
+        }
+    }
+}
