@@ -31,12 +31,14 @@ impl Locator {
     }
 
     /// The number of the record's segment.
+    #[inline]
     #[must_use]
     pub fn segment(self) -> u32 {
         self.segment
     }
 
     /// The bytes of the record.
+    #[inline]
     #[must_use]
     pub fn size(self) -> usize {
         (self.rest >> TAG_BITS) as usize
@@ -59,6 +61,7 @@ impl Locator {
     }
 
     /// The form in which it is stored.
+    #[inline]
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let place = u128::from(self.segment) << OFFSET_BITS | u128::from(self.offset);
@@ -67,6 +70,7 @@ impl Locator {
     }
 
     /// The locator that [`Locator::to_bytes`] has made these bytes of.
+    #[inline]
     #[must_use]
     pub fn from_bytes([a, b, c, d, e, f, g, h, i, j]: [u8; Self::BYTES]) -> Self {
         let bits = u128::from_le_bytes([a, b, c, d, e, f, g, h, i, j, 0, 0, 0, 0, 0, 0]);

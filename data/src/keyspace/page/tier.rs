@@ -4,6 +4,7 @@ use kv_disk::Locator;
 
 use super::{Object, Objects, Page};
 use crate::keyspace::entry::Head;
+use crate::keyspace::prefetch;
 use crate::keyspace::tier::Stub;
 use crate::keyspace::value::Value;
 
@@ -25,11 +26,14 @@ impl Residence {
 }
 
 impl Page {
+    #[inline]
     pub(in crate::keyspace) fn residence(&self, index: usize) -> Residence {
         let found = || {
-            let head = self.head(index)?;
+            let tail = self.tail(index)?;
+            let head = Head::read(tail)?;
             if head.is_cold() {
-                return Some(Residence::Cold(self.entry(index)?.stub()?.locator));
+                let locator = tail.get(head.len() + head.key_len()..)?.first_chunk()?;
+                return Some(Residence::Cold(Locator::from_bytes(*locator)));
             }
             let Object::Clean(clean) = self.objects.as_ref()?.get(head.object_index()?)? else { return None };
             Some(Residence::Clean(clean.0))
@@ -41,6 +45,12 @@ impl Page {
     #[inline]
     pub(in crate::keyspace) fn is_cold(&self, index: usize) -> bool {
         self.tail(index).and_then(<[u8]>::first).is_some_and(|flags| Head::says_cold(*flags))
+    }
+
+    /// Begins to load the entries into the processor's caches.
+    #[inline]
+    pub(in crate::keyspace) fn warm_whole(&self) {
+        prefetch::whole(&*self.bytes);
     }
 
     /// The stub of an entry whose value has a record.

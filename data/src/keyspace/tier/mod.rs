@@ -44,8 +44,15 @@ pub struct Stub {
 
 impl Stub {
     pub(crate) fn to_bytes(self) -> ArrayVec<u8, { Locator::BYTES + 8 }> {
-        let time = (self.first_expiry != 0).then_some(self.first_expiry.to_le_bytes());
-        self.locator.to_bytes().into_iter().chain(time.into_iter().flatten()).collect()
+        let mut bytes = [0; Locator::BYTES + 8];
+        let (locator, time) = bytes.split_at_mut(Locator::BYTES);
+        locator.copy_from_slice(&self.locator.to_bytes());
+        time.copy_from_slice(&self.first_expiry.to_le_bytes());
+        let mut bytes = ArrayVec::from(bytes);
+        if self.first_expiry == 0 {
+            bytes.truncate(Locator::BYTES);
+        }
+        bytes
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -168,8 +175,9 @@ impl Keyspace {
                 None => *hand = Hand { db: hand.db + 1, slot: 0, page: 0 },
                 Some((db, slot)) => {
                     let at = Hand { slot, page: if slot == hand.slot { hand.page } else { 0 }, ..*hand };
-                    let page = db.slot(slot).and_then(|table| table.pages().get(at.page));
-                    if let Some(page) = page {
+                    let pages = db.slot(slot).map_or(&[][..], |table| table.pages());
+                    if let Some(page) = pages.get(at.page) {
+                        pages.get(at.page + 1).into_iter().for_each(Page::warm_whole);
                         *hand = Hand { page: at.page + 1, ..at };
                         return Some((at, page));
                     }

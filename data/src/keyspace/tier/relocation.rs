@@ -30,6 +30,24 @@ impl Drop for Copies {
     }
 }
 
+/// The segments that are compacted: a bit for each number, since every key is tested twice.
+#[derive(Debug)]
+struct Victims(Vec<u64>);
+
+impl Victims {
+    fn of(numbers: &[u32]) -> Self {
+        let mut words = vec![0; numbers.iter().max().map_or(0, |last| *last as usize / 64 + 1)];
+        for number in numbers {
+            words.get_mut(*number as usize / 64).into_iter().for_each(|word| *word |= 1 << (number % 64));
+        }
+        Self(words)
+    }
+
+    fn contains(&self, number: u32) -> bool {
+        self.0.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+    }
+}
+
 #[derive(Debug)]
 enum Phase {
     Find(Vec<Locator>),
@@ -42,7 +60,7 @@ enum Phase {
 pub struct Relocation {
     /// Keeps the numbers of the segments from being used again meanwhile.
     pin: Pin,
-    victims: Vec<u32>,
+    victims: Victims,
     /// The most records to copy, and the most bytes of them that wait for the disk.
     most: usize,
     pending: u64,
@@ -61,9 +79,9 @@ impl Relocation {
         let (most, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
         let pending = (memory / PENDING_PART) as u64;
-        (!victims.is_empty()).then_some(Self {
+        (!victims.is_empty()).then(|| Self {
             pin,
-            victims,
+            victims: Victims::of(&victims),
             most,
             pending,
             hand,
@@ -168,13 +186,14 @@ fn copy(pin: Pin, mut records: Vec<Locator>, pending: u64) -> Receiver<Copies> {
 
 impl Keyspace {
     /// The entries of the next pages whose records are in these segments, and whether the pass has ended.
-    fn records_in(&self, segments: &[u32], hand: &mut Hand) -> (Vec<(Hand, usize, Stub)>, bool) {
+    fn records_in(&self, segments: &Victims, hand: &mut Hand) -> (Vec<(Hand, usize, Stub)>, bool) {
         let (mut found, mut entries) = (Vec::new(), 0);
         while entries < STEP {
             let Some((at, page)) = self.next_page(hand) else { return (found, true) };
             entries += page.len().max(1);
-            let stubs = (0..page.len()).filter_map(|index| Some((at, index, page.stub(index)?)));
-            found.extend(stubs.filter(|(.., stub)| segments.binary_search(&stub.locator.segment()).is_ok()));
+            let moves = |record: Locator| segments.contains(record.segment());
+            let indices = (0..page.len()).filter(|index| page.residence(*index).locator().is_some_and(moves));
+            found.extend(indices.filter_map(|index| Some((at, index, page.stub(index)?))));
         }
         (found, false)
     }
@@ -182,12 +201,11 @@ impl Keyspace {
     /// Shows the records of the next parts that are in these segments; `replace` may return a copy. Returns whether the pass has ended.
     fn relocate_parts(
         &self,
-        segments: &[u32],
+        segments: &Victims,
         hand: &mut usize,
         mut replace: impl FnMut(Locator) -> Option<Locator>,
     ) -> bool {
-        let visit =
-            |record: Locator| segments.binary_search(&record.segment()).ok().and_then(|_| replace(record));
+        let visit = |record: Locator| segments.contains(record.segment()).then(|| replace(record)).flatten();
         self.parts().is_none_or(|parts| parts.relocate(hand, visit))
     }
 

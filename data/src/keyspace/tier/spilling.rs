@@ -13,8 +13,8 @@ use crate::keyspace::{Keyspace, Page, ValueRef};
 use crate::rdb::record;
 
 /// How many values are compared, and among how many entries at most they are sought.
-const CANDIDATES: usize = 64;
-const ENTRIES: usize = 4096;
+const CANDIDATES: usize = 24;
+const ENTRIES: usize = 2048;
 
 /// A smaller value would free too little beside its stub.
 const SMALLEST: usize = 24;
