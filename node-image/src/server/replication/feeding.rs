@@ -203,8 +203,8 @@ impl Server {
     }
 
     fn feed_replica(&mut self, key: ClientKey) {
-        let backlog = self.tunables.backlog as u64;
-        let at_least = |limit: u64| if limit > 0 { limit.max(backlog) } else { 0 };
+        let least = (self.tunables.backlog as u64).max(self.room_for_replicas());
+        let at_least = |limit: u64| if limit > 0 { limit.max(least) } else { 0 };
         let limit = self.tunables.replica_output;
         let limit = OutputLimit { hard: at_least(limit.hard), soft: at_least(limit.soft), ..limit };
         let Some(client) = self.clients.get_mut(key) else { return };

@@ -390,6 +390,10 @@ impl Server {
         self.send_uses();
         let Some(link) = &self.replication.link else { return };
         let Some(key) = link.client() else { return };
+        // The parent's silence says nothing while its stream is not read. And it should notice that this replica takes nothing.
+        if self.throttles_streams() && self.stats.acked_offset == self.log.offset() {
+            return;
+        }
         if self.clock.instant.saturating_duration_since(link.heard) > self.tunables.repl_timeout {
             warning!("MASTER timeout: no data nor PING received...");
             return self.clients.doom(key);

@@ -144,7 +144,7 @@ impl Server {
     }
 
     /// Ends the snapshot, unless it is complete. The reader learns why.
-    pub(super) fn give_up_reader_snapshot(&mut self, why: &str) {
+    pub(in crate::server) fn give_up_reader_snapshot(&mut self, why: &str) {
         let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) else {
             return;
         };

@@ -419,7 +419,8 @@ impl Server {
         let due = |&(after, least): &(u64, u64)| failed || (changes >= least.max(1) && seconds >= after);
         let wanted = self.storage.persistence.scheduled || self.tunables.save_points.iter().any(due);
         let failed_at = self.storage.persistence.save_failed_at;
-        if wanted && failed_at.is_none_or(|at| self.millis_since(at) >= AFTER_FAILURE_MS) {
+        let may_begin = failed_at.is_none_or(|at| self.millis_since(at) >= AFTER_FAILURE_MS);
+        if wanted && may_begin && !self.is_volume_crowded() {
             // An error is recorded, and the snapshot is tried again later.
             let _ = self.start_bgsave();
         }

@@ -3,6 +3,7 @@
 use crate::support::tiering::{
     KEYS, TIERED, VALUE_LEN, bytes_of_segments, check, configure, delete, key, number, try_write, write,
 };
+use crate::support::volume::Volume;
 use crate::support::{Process, eventually, until};
 
 /// `kv-tiering-volume-size`, in bytes.
@@ -60,4 +61,32 @@ fn when_the_disk_is_full_the_policy_applies() {
     let kept: usize = node.run(&["DBSIZE"]).unwrap();
     assert!(kept >= taken * 3 / 4, "{kept} keys are left of the {taken} that fit");
     assert!(node.run::<bool>(&["EXISTS", &key(beyond + 2 * KEYS - 1)]).unwrap());
+}
+
+#[test]
+fn a_full_cache_leaves_room_for_its_rewrites() {
+    let Some(volume) = Volume::tmpfs("20m") else { return };
+    let own = ["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes"];
+    let node = Process::node(&[&TIERED[..], &own, &["--dir", volume.name()]].concat());
+    let (mut connection, mut random) = (node.connect(), fastrand::Rng::with_seed(1));
+    for version in 0..1000 {
+        let from = random.usize(..10 * KEYS);
+        try_write(&mut connection, from..from + 10, version).unwrap();
+    }
+    assert!(number(&node, "evicted_keys") > 0 && number(&node, "aof_rewrites") > 1);
+    assert_eq!(node.info("aof_last_bgrewrite_status"), "ok");
+}
+
+#[test]
+fn a_slow_snapshot_gives_way_when_overwrites_fill_the_volume() {
+    let node = start();
+    write(&node, 0..KEYS, 0);
+    configure(&node, "rdb-key-save-delay", "1000000");
+    let _: String = node.run(&["BGSAVE", "SCHEDULE"]).unwrap();
+    until("the snapshot has begun", || number(&node, "rdb_bgsave_in_progress") == 1);
+    for version in 1..=3 {
+        write(&node, 0..KEYS, version);
+        assert!(bytes_of_segments(&node) <= VOLUME);
+    }
+    check(&node, 0..KEYS, 3);
 }

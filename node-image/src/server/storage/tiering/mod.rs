@@ -8,6 +8,7 @@ mod readers;
 mod report;
 mod room;
 mod upkeep;
+mod volume;
 mod warming;
 
 use std::path::PathBuf;

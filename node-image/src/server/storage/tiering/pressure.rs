@@ -20,7 +20,19 @@ impl Server {
             let copied = file.rewrite_excess() + self.storage.persistence().excess();
             unwritten.max(copied) as u64 > (limit / BUFFER_PART).max(BUFFER_MIN)
         };
-        tiering.room.awaits_disk || (tiering.is_on && self.memory_limit().is_some_and(are_files_behind))
+        tiering.room.awaits_disk
+            || tiering.room.is_crowded
+            || (tiering.is_on && self.memory_limit().is_some_and(are_files_behind))
+    }
+
+    /// Whether the volume needs all its free space to get rid of garbage.
+    pub(in crate::server) fn is_volume_crowded(&self) -> bool {
+        self.storage.tiering.as_ref().is_some_and(|tiering| tiering.room.is_crowded)
+    }
+
+    /// What a replica may lack whatever its output limit says. Writes wait before that, so that a long synchronisation can end.
+    pub(in crate::server) fn room_for_replicas(&self) -> u64 {
+        if self.spills() { self.memory_limit().map_or(0, |limit| limit / (REPLICAS_PART - 1)) } else { 0 }
     }
 
     /// Whether so many values have left memory for the buffers of replicas that memory counts as short.
@@ -37,7 +49,9 @@ impl Server {
 
     /// Begins or ends that, once in a tick.
     pub(super) fn tend_streams(&mut self) {
-        let throttles = self.awaits_disk();
+        // A stream cannot be refused, and would fill the memory while no value can leave.
+        let has_failed = self.spills() && self.tiering_write_error().is_some() && self.is_over_maxmemory();
+        let throttles = self.awaits_disk() || has_failed;
         let Some(tiering) = &mut self.storage.tiering else { return };
         if std::mem::replace(&mut tiering.throttles_streams, throttles) && !throttles {
             for key in self.clients.keys_where(Client::is_applied) {

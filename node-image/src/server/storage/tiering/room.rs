@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::volume::Volume;
 use crate::keyspace::tier::{Spilling, Swept};
 use crate::server::Server;
 
 /// Values begin to leave this part below the limit. Half of it is for those that wait for the disk.
 const HEADROOM_PART: u64 = 16;
-
-/// Live values may take this part of the volume. The rest is for garbage, its compaction, and the append-only file.
-const LIVE_PART: u64 = 2;
 
 /// For how long values are spilled in a tick, and before a command while the limit is exceeded.
 const SLICE: Duration = Duration::from_micros(100);
@@ -30,7 +28,7 @@ pub(super) struct Room {
     pub(super) awaits_disk: bool,
     /// The live values have reached `disk_limit`.
     is_disk_full: bool,
-    /// Garbage fills the volume, and is being removed. What is left of the volume is for that.
+    /// Garbage fills the volume, and is being removed. What is left of the volume is for that, so writes wait.
     pub(super) is_crowded: bool,
     /// The bytes that the files may take, and the part of it for live values.
     pub(super) volume: u64,
@@ -46,7 +44,22 @@ impl Server {
         let there = tiering.store.free_bytes().map_or(u64::MAX, |free| free + own);
         let given = Some(self.config.settings.number("kv-tiering-volume-size")).filter(|bytes| *bytes > 0);
         tiering.room.volume = given.map_or(there, |given| given.min(there));
-        tiering.room.disk_limit = tiering.room.volume / LIVE_PART;
+        let disk_limit = self.volume().live_limit();
+        self.storage.tiering.iter_mut().for_each(|tiering| tiering.room.disk_limit = disk_limit);
+    }
+
+    /// The figures of the volume, with the size that it had when it was last measured.
+    pub(super) fn volume(&self) -> Volume {
+        let Some(tiering) = &self.storage.tiering else { return Volume::default() };
+        let (space, file) = (tiering.store.space(), self.log.file());
+        let volume = Volume { size: tiering.room.volume, taken: space.files + file.size(), base: 0, gain: 0 };
+        if !file.is_open() {
+            return volume;
+        }
+        // A base has about what is in memory. A file can be far larger without having grown, for example after a restart.
+        let base = self.keyspace.used_memory() as u64;
+        let excess = if file.growth() > 0 { file.size().saturating_sub(base) } else { 0 };
+        Volume { base, gain: space.kept + file.growth().max(excess), ..volume }
     }
 
     /// Whether a copy of `bytes` fits on the volume beside the present files.
@@ -88,8 +101,9 @@ impl Server {
     /// Spills values for a moment, and for longer while the memory is far beyond its limit. With `retries` it also looks for
     /// values when the last round has found none.
     pub(super) fn spill(&mut self, retries: bool) {
-        let (began, limit, is_replica) =
-            (Instant::now(), self.memory_limit(), self.replication.link().is_some());
+        let (began, limit) = (Instant::now(), self.memory_limit());
+        // A replica cannot refuse its master's data, and no node those of its own files.
+        let may_refuse = self.replication.link().is_none() && self.storage.loading().is_none();
         let Some(limit) = limit.filter(|_| self.keyspace.tier().is_some()) else {
             let rooms = self.storage.tiering.iter_mut().map(|tiering| &mut tiering.room);
             return rooms.for_each(|room| (room.is_unfinished, room.awaits_disk) = (false, false));
@@ -99,8 +113,7 @@ impl Server {
             let (used, now) = (self.used_memory(), self.clock.unix_ms);
             let Some(tiering) = &mut self.storage.tiering else { return };
             let (room, (live, pending)) = (&mut tiering.room, tiering.store.live_and_pending());
-            // A replica cannot refuse its master's data.
-            room.is_disk_full = live >= room.disk_limit && !is_replica;
+            room.is_disk_full = live >= room.disk_limit && may_refuse;
             (room.is_unfinished, room.awaits_disk) = (false, false);
             room.is_exhausted &= used > target(limit);
             if used <= target(limit) || (room.is_exhausted && !retries) {

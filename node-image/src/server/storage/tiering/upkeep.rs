@@ -18,9 +18,6 @@ const LASTING: Duration = Duration::from_secs(3);
 /// The append-only file is rewritten when it alone keeps this part of the live bytes on the disk; a quarter of that without writes.
 const KEPT_PART: u64 = 8;
 
-/// Writes wait for compaction and rewrites when less than this part of the volume is left.
-const SPARE_PART: u64 = 7;
-
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     relocation: Option<Relocation>,
@@ -30,6 +27,8 @@ pub(super) struct Upkeep {
     hand: Hand,
     /// When the file system was last looked at, and the count of changes then.
     measured: Option<(Instant, u64)>,
+    /// The value of [`Server::written_to_volume`] at which the volume is looked at before its time.
+    next_look: u64,
 }
 
 impl Server {
@@ -45,6 +44,10 @@ impl Server {
     /// The work of one tick.
     pub(in crate::server) fn step_tiering(&mut self) {
         self.spill(false);
+        let next_look = self.storage.tiering.as_ref().map_or(u64::MAX, |tiering| tiering.upkeep.next_look);
+        if self.written_to_volume() >= next_look {
+            self.tend_volume();
+        }
         self.tend_streams();
         for (db, key) in self.keyspace.take_wanted() {
             self.fetch_if_cold(db, &key);
@@ -92,9 +95,6 @@ impl Server {
 
     /// Periodic work.
     pub(in crate::server) fn tend_tiering(&mut self) {
-        let memory = self.memory_limit().map_or(0, |limit| limit / 64).max(1 << 20);
-        // A snapshot holds all segments, so copies would only take more of the volume.
-        let may_compact = !self.is_walking() && !self.replication.is_away();
         let Some(tiering) = &mut self.storage.tiering else { return };
         let error = tiering.store.write_error();
         match (&tiering.room.write_error, &error) {
@@ -102,18 +102,7 @@ impl Server {
             (Some(_), None) => notice!("The disk takes values again"),
             _ => {}
         }
-        if tiering.upkeep.relocation.is_none() && error.is_none() && may_compact {
-            tiering.upkeep.relocation = Relocation::begin(&tiering.store, memory as usize);
-        }
         tiering.room.write_error = error;
-        let (space, file) = (tiering.store.space(), self.log.file());
-        let is_rewrite_useful = file.is_open() && space.kept > 0;
-        tiering.room.is_crowded = space.files + file.size()
-            > tiering.room.volume - tiering.room.volume / SPARE_PART
-            && (tiering.upkeep.relocation.is_some() || is_rewrite_useful);
-        if tiering.room.is_crowded && is_rewrite_useful && file.may_rewrite(self.clock.instant) {
-            self.log.file_mut().schedule_rewrite();
-        }
         tiering.warming.begin_period();
         let (now, changes) = (self.clock.instant, self.stats.dirty);
         if tiering.upkeep.measured.is_none_or(|(at, _)| now >= at + MEASURE_EVERY) {
@@ -123,7 +112,54 @@ impl Server {
             self.free_kept_segments(is_calm);
             self.replace_damaged_data();
         }
+        self.tend_volume();
         self.spill(true);
+    }
+
+    /// Grows with each byte for the segments and the append-only file, and falls at a rewrite.
+    fn written_to_volume(&self) -> u64 {
+        self.storage.tiering.as_ref().map_or(0, |tiering| tiering.store.appended() + self.log.file().size())
+    }
+
+    /// Begins the work that brings space back, and holds writes while the volume needs its rest for that.
+    fn tend_volume(&mut self) {
+        let (volume, now) = (self.volume(), self.clock.instant);
+        let is_crowded = volume.is_crowded() && self.spills() && self.keyspace.uses_disk();
+        if is_crowded {
+            self.give_up_snapshots();
+        }
+        let rewrites = self.spills() && volume.needs_rewrite() && self.log.file().may_rewrite(now);
+        if rewrites && !self.replication.is_away() {
+            self.log.file_mut().schedule_rewrite();
+            self.time_rewrite();
+        }
+        let memory = self.memory_limit().map_or(0, |limit| limit / 64).max(1 << 20);
+        // A snapshot holds all segments, so copies would only take more of the volume.
+        let may_compact = volume.may_compact() && !self.is_walking() && !self.replication.is_away();
+        let will_be_freed = rewrites || self.is_rewriting() || self.is_walking();
+        let next_look = self.written_to_volume() + volume.until_next_look();
+        let Some(tiering) = &mut self.storage.tiering else { return };
+        let (upkeep, room) = (&mut tiering.upkeep, &mut tiering.room);
+        if upkeep.relocation.is_none() && room.write_error.is_none() && may_compact {
+            upkeep.relocation = Relocation::begin(&tiering.store, memory as usize);
+        }
+        upkeep.next_look = next_look;
+        // Writes never wait for work that has failed: a client may want to delete keys.
+        room.is_crowded = is_crowded
+            && room.write_error.is_none()
+            && self.log.file().error().is_none()
+            && (will_be_freed || upkeep.relocation.is_some());
+    }
+
+    /// Ends the snapshots that can be made later, since no space comes back while one runs.
+    fn give_up_snapshots(&mut self) {
+        const WHY: &str =
+            "writes have filled the volume, where no space comes back during a snapshot: grow it";
+        self.give_up_reader_snapshot(WHY);
+        if self.storage.persistence().walking() {
+            warning!("The snapshot begins again later: {WHY}");
+            self.postpone_bgsave();
+        }
     }
 
     /// Frees the segments that only the append-only file needs, when that is worth a rewrite.

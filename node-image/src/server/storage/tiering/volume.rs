@@ -1,0 +1,86 @@
+//! Decides from figures alone how the volume is shared. Only a rewrite of the append-only file frees that file and the segments
+//! that it names, so there must always be room for a new base.
+
+/// Live values may take this part of the volume at most. The rest is for garbage, its compaction, and the append-only file.
+const LIVE_PART: u64 = 2;
+
+/// Beside a new base, this part stays free for the copies of one compaction, and for the writes between two looks.
+const RESERVE_PART: u64 = 10;
+
+/// A rewrite begins this part before writes would have to wait for it.
+const EARLY_PART: u64 = 8;
+
+/// A rewrite that frees less than this part is no help.
+const USEFUL_PART: u64 = 64;
+
+/// The volume is looked at whenever this part of it has been written.
+const LOOK_PART: u64 = 128;
+
+/// The volume at one moment, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Volume {
+    /// What the files may take.
+    pub(super) size: u64,
+    /// What the segments and the append-only file take.
+    pub(super) taken: u64,
+    /// What a new base would take; 0 without an append-only file.
+    pub(super) base: u64,
+    /// What a rewrite would free.
+    pub(super) gain: u64,
+}
+
+impl Volume {
+    fn free(self) -> u64 {
+        self.size.saturating_sub(self.taken)
+    }
+
+    fn reserve(self) -> u64 {
+        self.base + self.size / RESERVE_PART
+    }
+
+    /// The limit of live values. With their garbage they leave room for two bases and the reserve.
+    pub(super) fn live_limit(self) -> u64 {
+        let rest = self.size.saturating_sub(2 * self.base + self.size / EARLY_PART);
+        (self.size / LIVE_PART).min(rest / 4 * 3)
+    }
+
+    /// Whether writes should wait until space has come back.
+    pub(super) fn is_crowded(self) -> bool {
+        self.free() < self.reserve()
+    }
+
+    pub(super) fn needs_rewrite(self) -> bool {
+        self.gain > self.size / USEFUL_PART && self.free() < self.reserve() + self.size / EARLY_PART
+    }
+
+    /// Whether a compaction may begin. Its copies must not take the room of a rewrite that would help.
+    pub(super) fn may_compact(self) -> bool {
+        !(self.is_crowded() && self.needs_rewrite())
+    }
+
+    /// How many bytes may be written until the next look.
+    pub(super) fn until_next_look(self) -> u64 {
+        self.size / LOOK_PART
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_volume_is_crowded_only_by_what_can_be_freed() {
+        const BASE: u64 = 1 << 30;
+        for size in (3..100).map(|times| times * BASE) {
+            let empty = Volume { size, base: BASE, ..Volume::default() };
+            // Compaction leaves garbage of a sixth.
+            let (live, gain) = (empty.live_limit(), size / USEFUL_PART);
+            let rested = Volume { taken: live + live / 6 + BASE + gain, gain, ..empty };
+            assert!(live > 0 && !rested.is_crowded(), "{rested:?}");
+            let crowded = Volume { taken: size - BASE, gain: gain + 1, ..empty };
+            assert!(crowded.is_crowded() && crowded.needs_rewrite() && !crowded.may_compact());
+            assert!(Volume { gain: 0, ..crowded }.may_compact());
+        }
+        assert_eq!(Volume { size: 10 * BASE, base: BASE, ..Volume::default() }.live_limit(), 5 * BASE);
+    }
+}
