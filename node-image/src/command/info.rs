@@ -118,7 +118,9 @@ use line;
 
 fn clients(server: &Server, text: &mut String) {
     let normal = server.clients.iter().filter(|(_, client)| matches!(client.kind, Kind::Normal)).count();
-    let blocked = server.clients.iter().filter(|(_, client)| client.blocked.is_some()).count();
+    // A client that waits for a value on disk has no place in the queue of a key yet.
+    let waiting = server.clients.iter().filter(|(_, client)| client.blocked.is_some());
+    let blocked = waiting.filter(|(_, client)| !client.fetching.holds_requests()).count();
     line!(text, "connected_clients:{normal}");
     line!(text, "cluster_connections:0");
     line!(text, "maxclients:{}", server.tunables.maxclients);

@@ -92,7 +92,8 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
     eu.change(|spec| (spec["shards"], spec["rebalance"]) = (json!(1), json!({"stabilizationWindow": "0s"})))
         .await?;
     settled(&eu.local, ONE).await?;
-    us.says("PrimaryLostData", "lags by more than 10 s").await?;
+    // Each step of the lag from 10 s on ends like this, so it does not matter how long the move took.
+    us.says("PrimaryLostData", "0 s; if eu is lost").await?;
     assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
         .await?;

@@ -34,6 +34,11 @@ impl Fetching {
     pub(crate) fn waits(self) -> bool {
         self.left > 0
     }
+
+    /// Whether requests are held until their values are there.
+    pub(crate) fn holds_requests(self) -> bool {
+        self.waits() && self.requests > 0
+    }
 }
 
 pub(super) struct Fetches {
