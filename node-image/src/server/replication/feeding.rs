@@ -203,7 +203,7 @@ impl Server {
     }
 
     fn feed_replica(&mut self, key: ClientKey) {
-        let least = (self.tunables.backlog as u64).max(self.room_for_replicas());
+        let least = self.tunables.backlog as u64 + self.room_for_replicas();
         let at_least = |limit: u64| if limit > 0 { limit.max(least) } else { 0 };
         let limit = self.tunables.replica_output;
         let limit = OutputLimit { hard: at_least(limit.hard), soft: at_least(limit.soft), ..limit };

@@ -390,15 +390,15 @@ impl Server {
         self.send_uses();
         let Some(link) = &self.replication.link else { return };
         let Some(key) = link.client() else { return };
-        // The parent's silence says nothing while its stream is not read. And it should notice that this replica takes nothing.
-        if self.throttles_streams() && self.stats.acked_offset == self.log.offset() {
-            return;
-        }
-        if self.clock.instant.saturating_duration_since(link.heard) > self.tunables.repl_timeout {
+        // The parent's silence says nothing while this node waits for its own disk.
+        let silence = self.clock.instant.saturating_duration_since(link.heard);
+        if silence > self.tunables.repl_timeout && !self.awaits_disk() {
             warning!("MASTER timeout: no data nor PING received...");
             return self.clients.doom(key);
         }
-        if self.clock.instant.saturating_duration_since(self.stats.last_ack) >= ACK_EVERY {
+        // A parent should notice a replica that takes nothing.
+        let is_stalled = self.throttles_streams() && self.stats.acked_offset == self.log.offset();
+        if !is_stalled && self.clock.instant.saturating_duration_since(self.stats.last_ack) >= ACK_EVERY {
             self.send_ack();
         }
     }

@@ -56,7 +56,7 @@ impl Server {
     }
 
     #[inline(always)]
-    fn is_over_maxmemory(&self) -> bool {
+    pub(super) fn is_over_maxmemory(&self) -> bool {
         self.memory_limit().is_some_and(|limit| self.counted_memory() > limit)
     }
 

@@ -39,9 +39,12 @@ pub(super) struct Room {
 impl Server {
     /// Finds out how much the files may take.
     pub(super) fn measure_disk(&mut self) {
+        // An unfinished base or snapshot would count as the file of another program, and lower the limit of values.
+        let is_writing = self.is_rewriting() || self.is_saving();
         let Some(tiering) = &mut self.storage.tiering else { return };
         let own = tiering.store.space().files + self.log.file().size();
         let there = tiering.store.free_bytes().map_or(u64::MAX, |free| free + own);
+        let there = if is_writing { there.max(tiering.room.volume) } else { there };
         let given = Some(self.config.settings.number("kv-tiering-volume-size")).filter(|bytes| *bytes > 0);
         tiering.room.volume = given.map_or(there, |given| given.min(there));
         let disk_limit = self.volume().live_limit();
@@ -52,7 +55,10 @@ impl Server {
     pub(super) fn volume(&self) -> Volume {
         let Some(tiering) = &self.storage.tiering else { return Volume::default() };
         let (space, file) = (tiering.store.space(), self.log.file());
-        let volume = Volume { size: tiering.room.volume, taken: space.files + file.size(), base: 0, gain: 0 };
+        // Compaction leaves garbage of up to a sixth.
+        let garbage = space.files.saturating_sub(space.kept + space.live + space.live / 6);
+        let (size, taken) = (tiering.room.volume, space.files + file.size());
+        let volume = Volume { size, taken, garbage, ..Volume::default() };
         if !file.is_open() {
             return volume;
         }

@@ -124,7 +124,11 @@ impl Server {
     /// Begins the work that brings space back, and holds writes while the volume needs its rest for that.
     fn tend_volume(&mut self) {
         let (volume, now) = (self.volume(), self.clock.instant);
-        let is_crowded = volume.is_crowded() && self.spills() && self.keyspace.uses_disk();
+        // Nothing waits for work that has failed: a client may want to delete keys.
+        let has_failed = self.tiering_write_error().is_some()
+            || self.log.file().error().is_some()
+            || (self.log.file().is_open() && !self.is_rewriting() && !self.log.file().may_rewrite(now));
+        let is_crowded = volume.is_crowded() && self.spills() && self.keyspace.uses_disk() && !has_failed;
         if is_crowded {
             self.give_up_snapshots();
         }
@@ -144,11 +148,7 @@ impl Server {
             upkeep.relocation = Relocation::begin(&tiering.store, memory as usize);
         }
         upkeep.next_look = next_look;
-        // Writes never wait for work that has failed: a client may want to delete keys.
-        room.is_crowded = is_crowded
-            && room.write_error.is_none()
-            && self.log.file().error().is_none()
-            && (will_be_freed || upkeep.relocation.is_some());
+        room.is_crowded = is_crowded && (will_be_freed || upkeep.relocation.is_some());
     }
 
     /// Ends the snapshots that can be made later, since no space comes back while one runs.

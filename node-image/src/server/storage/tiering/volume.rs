@@ -7,7 +7,7 @@ const LIVE_PART: u64 = 2;
 /// Beside a new base, this part stays free for the copies of one compaction, and for the writes between two looks.
 const RESERVE_PART: u64 = 10;
 
-/// A rewrite begins this part before writes would have to wait for it.
+/// A rewrite that is worth its cost begins this part before writes would have to wait for it.
 const EARLY_PART: u64 = 8;
 
 /// A rewrite that frees less than this part is no help.
@@ -27,6 +27,8 @@ pub(super) struct Volume {
     pub(super) base: u64,
     /// What a rewrite would free.
     pub(super) gain: u64,
+    /// What compaction would free.
+    pub(super) garbage: u64,
 }
 
 impl Volume {
@@ -44,13 +46,14 @@ impl Volume {
         (self.size / LIVE_PART).min(rest / 4 * 3)
     }
 
-    /// Whether writes should wait until space has come back.
+    /// Whether writes should wait until space has come back, and some can.
     pub(super) fn is_crowded(self) -> bool {
-        self.free() < self.reserve()
+        self.free() < self.reserve() && self.gain.max(self.garbage) > self.size / USEFUL_PART
     }
 
     pub(super) fn needs_rewrite(self) -> bool {
-        self.gain > self.size / USEFUL_PART && self.free() < self.reserve() + self.size / EARLY_PART
+        let is_cheap = self.gain > self.base / 2 && self.free() < self.reserve() + self.size / EARLY_PART;
+        self.gain > self.size / USEFUL_PART && (is_cheap || self.is_crowded())
     }
 
     /// Whether a compaction may begin. Its copies must not take the room of a rewrite that would help.
@@ -79,7 +82,9 @@ mod tests {
             assert!(live > 0 && !rested.is_crowded(), "{rested:?}");
             let crowded = Volume { taken: size - BASE, gain: gain + 1, ..empty };
             assert!(crowded.is_crowded() && crowded.needs_rewrite() && !crowded.may_compact());
-            assert!(Volume { gain: 0, ..crowded }.may_compact());
+            let sparse = Volume { gain: 0, garbage: gain + 1, ..crowded };
+            assert!(sparse.is_crowded() && sparse.may_compact());
+            assert!(!Volume { garbage: 0, ..sparse }.is_crowded());
         }
         assert_eq!(Volume { size: 10 * BASE, base: BASE, ..Volume::default() }.live_limit(), 5 * BASE);
     }
