@@ -8,7 +8,7 @@ use crate::support::pair::Pair;
 use crate::support::shard::Shard;
 use crate::support::tiering::{
     ALL_COLD, ELEMENTS, KEYS, LARGE, MAXMEMORY, TIERED, VALUE_LEN, check, configure, damage, digest, element,
-    fill_large, key, number, until_all_cold, until_within_maxmemory, write,
+    fill_large, key, number, until_all_cold, until_within_maxmemory, value, write,
 };
 use crate::support::{Process, Run, until};
 
@@ -16,11 +16,11 @@ const AT_ONCE: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--enable-debug-c
 
 fn replica_of(master: &Process, args: &[&str]) -> Process {
     let replica = Process::node(&[args, &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
-    until_in_step(&replica, master);
+    until_in_sync(&replica, master);
     replica
 }
 
-fn until_in_step(replica: &Process, master: &Process) {
+fn until_in_sync(replica: &Process, master: &Process) {
     let offset = number(master, "master_repl_offset");
     until("the replica has all", || {
         replica.info("master_link_status") == "up" && number(replica, "master_repl_offset") >= offset
@@ -44,7 +44,7 @@ fn a_full_synchronisation_warms_nothing_and_the_replica_spills_by_itself() {
     (0..50).for_each(|n| connection.run::<()>(&["APPEND", &key(n), "+"]).unwrap());
     let () = connection.run(&["SUNIONSTORE", "union", "all:set:many", "all:set:table"]).unwrap();
     write(&master, KEYS..KEYS + KEYS / 2, 0);
-    until_in_step(&replica, &master);
+    until_in_sync(&replica, &master);
     until_within_maxmemory(&replica);
     assert_eq!(digest(&replica), digest(&master));
     assert_eq!(master.info("sync_full"), "1");
@@ -55,7 +55,7 @@ fn a_replica_loads_what_its_master_reads() {
     let master = Process::node(&[&ALL_COLD[..], &AT_ONCE].concat());
     let replica = replica_of(&master, &ALL_COLD);
     write(&master, 0..100, 0);
-    until_in_step(&replica, &master);
+    until_in_sync(&replica, &master);
     for node in [&master, &replica] {
         until_all_cold(node);
         configure(node, "kv-tiering-all-cold", "no");
@@ -104,12 +104,12 @@ fn a_replica_that_cannot_read_a_value_gets_the_data_anew() {
     let master = Process::node(&AT_ONCE);
     let replica = replica_of(&master, &[&ALL_COLD[..], &AT_ONCE].concat());
     write(&master, 0..10, 0);
-    until_in_step(&replica, &master);
+    until_in_sync(&replica, &master);
     until_all_cold(&replica);
     damage(&replica, 5, 0);
     let () = master.run(&["APPEND", &key(5), "+"]).unwrap();
     until("it asks for all data", || master.info("sync_full") == "2");
-    until_in_step(&replica, &master);
+    until_in_sync(&replica, &master);
     assert_eq!(digest(&replica), digest(&master));
 }
 
@@ -119,7 +119,7 @@ fn collections_larger_than_memory_reach_a_replica_while_they_change() {
     fill_large(&master, 0..ELEMENTS);
     let replica = Process::node(&[&TIERED[..], &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
     fill_large(&master, ELEMENTS..ELEMENTS + 100);
-    until_in_step(&replica, &master);
+    until_in_sync(&replica, &master);
     assert_eq!(digest(&replica), digest(&master));
     assert_eq!(number(&replica, "tiering_keys_in_parts"), LARGE.len() as u64);
     let peak = number(&replica, "used_memory_peak");
@@ -141,20 +141,39 @@ fn collections_larger_than_memory_move_with_their_slot() {
     until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
 }
 
-#[test]
-fn master_and_replica_stay_within_their_containers_while_they_are_filled() {
-    const CONTAINER: u64 = 64 << 20;
-    const COUNT: usize = 6 * CONTAINER as usize / VALUE_LEN;
-    let [Some(first), Some(second)] = [(); 2].map(|()| Group::with_memory(CONTAINER)) else { return };
+/// Has `fill` write six times the memory limit of master and replica.
+fn assert_containers_hold(megabytes: usize, maxmemory: &str, fill: impl FnOnce(&Process, usize)) {
+    let count = 6 * (megabytes << 20) / VALUE_LEN;
+    let [Some(first), Some(second)] = [(); 2].map(|()| Group::with_memory((megabytes as u64) << 20)) else {
+        return;
+    };
     let args =
-        [&AT_ONCE[..], &["--kv-tiering", "yes", "--maxmemory", "48mb", "--appendonly", "yes"]].concat();
+        [&AT_ONCE[..], &["--kv-tiering", "yes", "--maxmemory", maxmemory, "--appendonly", "yes"]].concat();
     let master = Process::node(&args);
     let replica = replica_of(&master, &args);
     first.take(&master);
     second.take(&replica);
-    write(&master, 0..COUNT, 0);
-    until_in_step(&replica, &master);
+    fill(&master, count);
+    until_in_sync(&replica, &master);
     assert!(number(&replica, "aof_rewrites") > 1);
-    check(&replica, (0..COUNT).step_by(97), 0);
+    check(&replica, (0..count).step_by(97), 0);
     assert_eq!(master.info("sync_full"), "1");
+}
+
+#[test]
+fn master_and_replica_stay_within_their_containers_while_they_are_filled() {
+    assert_containers_hold(64, "48mb", |master, count| write(master, 0..count, 0));
+}
+
+#[test]
+fn master_and_replica_stay_within_their_containers_under_large_transactions() {
+    const EACH: usize = (8 << 20) / VALUE_LEN;
+    assert_containers_hold(128, "102mb", |master, count| {
+        let mut connection = master.connect();
+        for first in (0..count).step_by(EACH) {
+            let mut pipe = redis::pipe();
+            (first..first + EACH).for_each(|n| _ = pipe.set(key(n), value(n, 0)).ignore());
+            pipe.atomic().exec(&mut connection).unwrap();
+        }
+    });
 }

@@ -306,6 +306,8 @@ impl Log {
         let mut buffer = std::mem::take(&mut self.buffer);
         let outcome = self.write_piece(&mut buffer);
         self.summed = buffer.len();
+        // Nothing counts the room that one large transaction would leave behind.
+        buffer.shrink_to(MOST_AT_ONCE);
         self.buffer = buffer;
         outcome.map(|()| true)
     }

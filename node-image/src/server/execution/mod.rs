@@ -5,6 +5,7 @@ pub(super) mod busy;
 mod confinement;
 mod dispatch;
 pub(super) mod handler;
+mod incoming;
 mod libraries;
 mod notifications;
 pub(super) mod propagate;

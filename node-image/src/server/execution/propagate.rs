@@ -164,20 +164,7 @@ impl Server {
         true
     }
 
-    /// Applies what stood between MULTI and EXEC, if all of it can be applied.
-    pub(super) fn apply_all(&mut self, key: ClientKey, commands: &[Vec<Box<[u8]>>], bytes: &[u8]) {
-        fn words(command: &[Box<[u8]>]) -> Vec<&[u8]> {
-            command.iter().map(AsRef::as_ref).collect()
-        }
-        let known = commands.iter().try_for_each(|command| is_known(Args::new(&words(command))));
-        let mut all = commands.iter();
-        match known.and_then(|()| all.try_for_each(|one| self.apply_command(key, Args::new(&words(one))))) {
-            Ok(()) => self.log.pass_on(bytes),
-            Err(text) => self.refuse_stream(key, &text),
-        }
-    }
-
-    fn apply_command(&mut self, key: ClientKey, args: Args<'_>) -> Result<(), String> {
+    pub(super) fn apply_command(&mut self, key: ClientKey, args: Args<'_>) -> Result<(), String> {
         if self.counters.has_monitors()
             && let Some(spec) = table::lookup(args.at(0))
         {
@@ -219,7 +206,7 @@ impl Server {
     }
 
     /// The copy would differ from here on: it is better to stop and start over than to diverge.
-    fn refuse_stream(&mut self, key: ClientKey, text: &str) {
+    pub(super) fn refuse_stream(&mut self, key: ClientKey, text: &str) {
         self.stats.stream_refused += 1;
         let text = format!("The parent's stream holds a command that cannot be applied: {text}");
         self.refuse_parent(text, false);
@@ -297,7 +284,7 @@ pub(in crate::server) fn beside_data(args: Args<'_>) -> Option<Beside> {
 }
 
 /// Says what is wrong with a command of a stream, if it can be told before it runs.
-fn is_known(args: Args<'_>) -> Result<(), String> {
+pub(super) fn is_known(args: Args<'_>) -> Result<(), String> {
     if beside_data(args).is_some() { Ok(()) } else { data_command(args).map(drop) }
 }
 

@@ -1,11 +1,11 @@
-//! Transactions: the queued commands and the watched keys of clients, and transactions of the parent that have not
-//! arrived completely.
+//! Transactions: the queued commands and the watched keys of clients.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use kv_core::key_groups::advice::Way;
 
+use super::incoming::Incoming;
 use super::pubsub::Subscriptions;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::keyspace::{At, Ticket};
@@ -41,7 +41,7 @@ pub struct Session {
     /// The protocol of the client itself while a script uses its connection.
     pub speaks: Option<Protocol>,
     /// A transaction of the parent that is arriving.
-    incoming: Option<Incoming>,
+    pub(super) incoming: Option<Incoming>,
     /// The client sent ASKING, so the next command may use a slot that is being imported.
     pub asking: bool,
     /// What the client has asked to be told, if it caches keys.
@@ -53,6 +53,7 @@ impl Session {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.transaction.as_ref().map_or(0, |open| open.bytes)
+            + self.incoming.as_ref().map_or(0, Incoming::bytes)
             + self.watched_bytes
             + self.waiting.as_ref().map_or(0, Waiting::bytes)
             + self.subscriptions.bytes()
@@ -184,13 +185,6 @@ impl Transaction {
         self.queued.push(Queued { spec, args: args.all().iter().map(|arg| (*arg).into()).collect() });
         true
     }
-}
-
-/// A transaction of the parent whose EXEC has not arrived yet.
-#[derive(Debug, Default)]
-struct Incoming {
-    bytes: Vec<u8>,
-    commands: Vec<Vec<Box<[u8]>>>,
 }
 
 impl Server {
@@ -459,29 +453,6 @@ impl Server {
         if let Some(client) = self.clients.get_mut(key) {
             client.session = None;
         }
-    }
-
-    /// Collects a transaction of the parent until EXEC arrives, and then applies all of it at once. So no client sees a
-    /// part of it, and an incomplete one has no effect. Returns false if `args` does not belong to a transaction.
-    pub(super) fn apply_transaction(&mut self, key: ClientKey, args: Args<'_>, bytes: &[u8]) -> bool {
-        let Some(client) = self.clients.get_mut(key) else { return true };
-        let Some(incoming) = client.session.as_mut().and_then(|session| session.incoming.as_mut()) else {
-            if args.len() != 1 || !args.is(0, "multi") {
-                return false;
-            }
-            let begun = Incoming { bytes: bytes.to_vec(), commands: Vec::new() };
-            client.session.get_or_insert_default().incoming = Some(begun);
-            return true;
-        };
-        incoming.bytes.extend_from_slice(bytes);
-        if args.len() != 1 || !args.is(0, "exec") {
-            incoming.commands.push(args.all().iter().map(|arg| (*arg).into()).collect());
-            return true;
-        }
-        let whole = std::mem::take(incoming);
-        client.session = None;
-        self.apply_all(key, &whole.commands, &whole.bytes);
-        true
     }
 
     /// Groups all that `work` replicates. Replicas and the append-only file apply the group completely or not at all.

@@ -108,6 +108,11 @@ impl Log {
         self.write(bytes);
     }
 
+    /// Like [`Log::pass_on`], for further bytes of the same transaction.
+    pub(super) fn pass_on_rest(&mut self, bytes: &[u8]) {
+        self.write(bytes);
+    }
+
     /// Records in the append-only file alone that what follows is written under this epoch. Replicas learn that from the barrier
     /// in the stream.
     pub(super) fn note_write_epoch(&mut self, epoch: Epoch) {
