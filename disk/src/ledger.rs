@@ -28,6 +28,7 @@ pub struct Space {
 struct Account {
     len: u64,
     live: u64,
+    references: usize,
     /// The number of the latest pin when the last record was given up.
     died: u64,
     /// The append-only file may name it.
@@ -82,6 +83,7 @@ impl Ledger {
         let account = self.accounts.get_mut(&locator.segment).filter(|account| locator.end() <= account.len);
         let Some(account) = account else { return false };
         account.live += locator.extent();
+        account.references += 1;
         self.live += locator.extent();
         true
     }
@@ -90,6 +92,7 @@ impl Ledger {
         let Some(account) = self.accounts.get_mut(&locator.segment) else { return };
         debug_assert!(account.live >= locator.extent(), "a record is released once for each reference");
         account.live = account.live.saturating_sub(locator.extent());
+        account.references = account.references.saturating_sub(1);
         account.died = self.latest_pin;
         self.live = self.live.saturating_sub(locator.extent());
     }
@@ -144,8 +147,9 @@ impl Ledger {
         Space { live: self.live, files: all().map(|account| account.len).sum(), kept }
     }
 
-    /// The segments whose live records should be copied, ascending. None while there is little garbage.
-    pub(crate) fn victims(&self) -> Vec<u32> {
+    /// The segments whose live records should be copied, ascending. None while there is little garbage. Several have `most` records
+    /// at most, since a segment that is only partly copied frees nothing.
+    pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
             account.live > 0 && !account.is_damaged && self.open != Some(**number)
         };
@@ -156,9 +160,11 @@ impl Ledger {
             return Vec::new();
         }
         sparse.sort_by_key(|(_, account)| account.live * 1000 / account.len.max(1));
-        let (mut victims, mut copied) = (Vec::new(), 0);
+        let (mut victims, mut copied, mut records) = (Vec::new(), 0, 0);
         for (number, account) in sparse {
-            if garbage <= self.live / GARBAGE_PART / 2 || copied > self.live / COPIED_PART {
+            records += account.references;
+            let is_enough = copied > self.live / COPIED_PART || (records > most && copied > 0);
+            if garbage <= self.live / GARBAGE_PART / 2 || is_enough {
                 break;
             }
             victims.push(*number);

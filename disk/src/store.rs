@@ -202,10 +202,10 @@ impl Store {
         self.0.lock().ledger.keep_nothing();
     }
 
-    /// The segments whose live records should be appended anew, ascending.
+    /// The segments whose live records should be appended anew, ascending. They have `most` records at most, unless one has more.
     #[must_use]
-    pub fn victims(&self) -> Vec<u32> {
-        self.0.lock().ledger.victims()
+    pub fn victims(&self, most: usize) -> Vec<u32> {
+        self.0.lock().ledger.victims(most)
     }
 
     /// The bytes of all segments.

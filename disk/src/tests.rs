@@ -108,7 +108,25 @@ fn the_sparsest_segment_is_compacted_when_there_is_much_garbage() {
     let garbage = alone(&mut ledger, 4 << 20);
     ledger.append(Locator::new(garbage.segment, garbage.end() as u32, 100, 0));
     alone(&mut ledger, 10);
-    assert_eq!(ledger.victims(), []);
+    assert_eq!(ledger.victims(usize::MAX), []);
     ledger.release(garbage);
-    assert_eq!(ledger.victims(), [garbage.segment]);
+    assert_eq!(ledger.victims(usize::MAX), [garbage.segment]);
+}
+
+#[test]
+fn a_compaction_takes_only_the_segments_that_it_can_empty() {
+    let mut ledger = Ledger::default();
+    alone(&mut ledger, 10 << 20);
+    let sparse = [(); 3].map(|()| {
+        let garbage = alone(&mut ledger, 4 << 20);
+        (0..10).for_each(|n| {
+            ledger.append(Locator::new(garbage.segment, garbage.end() as u32 + n * 104, 100, 0))
+        });
+        ledger.release(garbage);
+        garbage.segment
+    });
+    alone(&mut ledger, 10);
+    assert_eq!(ledger.victims(30), sparse);
+    assert_eq!(ledger.victims(29), sparse[..2]);
+    assert_eq!(ledger.victims(1), sparse[..1]);
 }

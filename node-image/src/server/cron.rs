@@ -12,7 +12,7 @@ impl Server {
             || self.log.file().can_step()
             || self.is_evicting()
             || self.has_tiering_work()
-            || self.is_compacting()
+            || self.can_compact()
             || self.is_expiring()
             || self.is_moving()
             || self.has_group_work()
@@ -21,9 +21,13 @@ impl Server {
             || self.clients.has_queued()
     }
 
-    /// Whether a snapshot or writes may go on as soon as a file has taken more.
-    pub(super) fn waits_for_files(&self) -> bool {
-        self.throttles_streams() || self.storage.persistence().walking() || self.log.file().is_walking()
+    /// Whether work may go on in a moment, without an event: after its pause, or when the threads that write files have taken more.
+    pub(super) fn has_work_soon(&self) -> bool {
+        self.throttles_streams()
+            || self.storage.persistence().walking()
+            || self.log.file().is_walking()
+            || self.is_compacting()
+            || self.is_relocating()
     }
 
     /// Continues work that is done in pieces.

@@ -272,9 +272,7 @@ impl Server {
                 let next = self.waits.queues().next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
                 let next = self.gate.marking_until().map_or(next, |until| until.min(next));
                 let now = Instant::now();
-                // The threads that write files tell nobody of their progress.
-                let next =
-                    if self.waits_for_files() { next.min(now + Duration::from_millis(1)) } else { next };
+                let next = if self.has_work_soon() { next.min(now + Duration::from_millis(1)) } else { next };
                 self.end_turn(now.saturating_duration_since(began));
                 Some(next.saturating_duration_since(now))
             } else {
@@ -344,6 +342,7 @@ impl Server {
             self.pass_on_heartbeats();
         }
         self.io_threads.deliver();
+        self.submit_fetches();
     }
 
     fn on_event(&mut self, event: Event) {

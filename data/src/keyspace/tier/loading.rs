@@ -53,6 +53,11 @@ impl Fetch {
         self.locator
     }
 
+    /// Lets the disk begin with the read, and does not wait for it.
+    pub fn announce(&self) {
+        self.pin.store().will_read(self.locator);
+    }
+
     /// Reads it.
     #[must_use]
     pub fn run(self) -> Fetched {

@@ -13,9 +13,9 @@ use crate::keyspace::Keyspace;
 use crate::keyspace::table::Place;
 
 /// How many entries are visited in a step.
-const STEP: usize = 4096;
+const STEP: usize = 1024;
 /// This part of a compaction's memory is for copies that wait for the disk.
-const PENDING_PART: usize = 2;
+const PENDING_PART: usize = 4;
 
 /// Records and their copies, ascending. Each copy has a reference until this is dropped.
 #[derive(Debug)]
@@ -75,9 +75,9 @@ impl Relocation {
     /// Begins a compaction that takes about `memory` bytes at most. `None` while there is little garbage.
     #[must_use]
     pub fn begin(store: &Arc<Store>, memory: usize) -> Option<Self> {
-        let (pin, victims) = (store.pin(), store.victims());
         let (most, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
+        let (pin, victims) = (store.pin(), store.victims(most));
         let pending = (memory / PENDING_PART) as u64;
         (!victims.is_empty()).then(|| Self {
             pin,

@@ -73,13 +73,26 @@ async fn write(ours: &Tiered, data: Dataset, rounds: std::ops::Range<usize>) -> 
         most = most.max(last);
     }
     let seconds = writer.join().map_err(|_| Error::Unexpected("the writer panicked".into()))??;
-    let (calm, rest) = (target.calm()?, bytes_in(&folder) as f64 / data.bytes() as f64);
+    let (calm, rest) = (rest(target, &folder).await?, bytes_in(&folder) as f64 / data.bytes() as f64);
     Ok((
         seconds,
         format!(
             "volume, times the data: {most:.2} at most, {last:.2} at the end, {rest:.2} at rest {calm:.0} s later"
         ),
     ))
+}
+
+/// Waits until compaction and rewrites have ended, and returns the seconds. A node that waits for its disk only seems calm.
+async fn rest(target: Target, folder: &Path) -> Result<f64> {
+    const UNCHANGED: Duration = Duration::from_secs(3);
+    let began = Instant::now();
+    loop {
+        let (before, seconds) = (bytes_in(folder), began.elapsed().as_secs_f64());
+        tokio::time::sleep(UNCHANGED).await;
+        if target.calm()? < 1.0 && bytes_in(folder).abs_diff(before) < 1 << 20 {
+            return Ok(seconds);
+        }
+    }
 }
 
 async fn snapshot(ours: &Tiered) -> Result<f64> {

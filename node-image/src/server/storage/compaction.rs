@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use kv_core::control::LinkState;
 use kv_heap::{HEAP, Plan};
 
+use super::rest::Rest;
 use crate::keyspace;
 use crate::memory::{self, Reading, Waste};
 use crate::server::Server;
@@ -69,8 +70,7 @@ pub(crate) struct Compaction {
     due: u64,
     /// The count of changes, and since when it has been the same.
     written: Option<(u64, Instant)>,
-    /// The count of commands at the last slice, and when the next one may begin.
-    sliced: Option<(u64, Instant)>,
+    rest: Rest,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
     /// See [`Reading::is_crowded`].
@@ -179,17 +179,20 @@ impl Server {
         self.storage.compaction.job.is_some()
     }
 
+    /// Whether its next slice is due.
+    pub(in crate::server) fn can_compact(&self) -> bool {
+        self.is_compacting() && self.storage.compaction.rest.is_over(self.clock.instant)
+    }
+
     /// The work of one tick.
     pub(in crate::server) fn step_compaction(&mut self) {
         self.watch_memory();
-        let (commands, now) = (self.stats.commands, self.clock.instant);
-        if self.is_compacting() && self.storage.compaction.sliced.is_none_or(|(_, next)| now >= next) {
+        if self.can_compact() {
             let grown = HEAP.grown();
             self.compact(u64::MAX, SLICE);
             // What compaction itself allocates is no reason to hurry.
             let state = &mut self.storage.compaction;
-            let is_wanted = state.sliced.is_some_and(|(before, _)| before != commands);
-            state.sliced = Some((commands, Instant::now() + if is_wanted { REST } else { Duration::ZERO }));
+            state.rest.begin(self.stats.commands, REST);
             state.grown += HEAP.grown() - grown;
             state.due = state.due.min(state.grown + STEP as u64);
         }

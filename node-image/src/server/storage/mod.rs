@@ -10,6 +10,7 @@ mod import;
 pub(super) mod loading;
 mod local_keys;
 pub mod persistence;
+mod rest;
 mod shortage;
 pub(super) mod tiering;
 

@@ -166,6 +166,7 @@ impl Server {
             client.fetching.looks_again = leads_on && !is_second;
             return 0;
         }
+        self.submit_fetches();
         while self.clients.get(key).is_some_and(|client| client.fetching.waits()) {
             std::thread::sleep(Duration::from_micros(20));
             self.accept_fetched();
@@ -231,10 +232,15 @@ impl Server {
         let Some(tiering) = &mut self.storage.tiering else { return };
         let Fetches { readers, running } = &mut tiering.fetches;
         let waiters = running.entry(fetch.locator()).or_insert_with(|| {
-            readers.start(fetch);
+            readers.add(fetch);
             SmallVec::new()
         });
         waiters.extend(waiter);
+    }
+
+    /// Passes the reads that were begun to their threads. No tick ends without this.
+    pub(in crate::server) fn submit_fetches(&mut self) {
+        self.storage.tiering.iter_mut().for_each(|tiering| tiering.fetches.readers.submit());
     }
 
     /// Begins to read the value of a key if it is cold, and if few other reads are running.

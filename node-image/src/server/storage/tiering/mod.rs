@@ -7,6 +7,7 @@ mod pressure;
 mod readers;
 mod report;
 mod room;
+mod slowdown;
 mod upkeep;
 mod volume;
 mod warming;
@@ -37,6 +38,7 @@ pub(crate) struct Tiering {
     /// `kv-tiering-all-cold`
     is_all_cold: bool,
     room: room::Room,
+    slowdown: slowdown::Slowdown,
     throttles_streams: bool,
     fetches: fetching::Fetches,
     upkeep: upkeep::Upkeep,
@@ -88,6 +90,7 @@ impl Server {
             is_on: false,
             is_all_cold: false,
             room: room::Room::default(),
+            slowdown: slowdown::Slowdown::default(),
             throttles_streams: false,
             fetches: fetching::Fetches::new(self.mailbox()),
             upkeep: upkeep::Upkeep::default(),

@@ -22,6 +22,7 @@ impl Server {
         };
         tiering.room.awaits_disk
             || tiering.room.is_crowded
+            || tiering.slowdown.holds_writes
             || (tiering.is_on && self.memory_limit().is_some_and(are_files_behind))
     }
 
@@ -49,6 +50,8 @@ impl Server {
 
     /// Begins or ends that, once in a tick.
     pub(super) fn tend_streams(&mut self) {
+        let (offset, now) = (self.log.offset(), self.clock.instant);
+        self.storage.tiering.iter_mut().for_each(|tiering| tiering.slowdown.note(offset, now));
         // A stream cannot be refused, and would fill the memory while no value can leave.
         let has_failed = self.spills() && self.tiering_write_error().is_some() && self.is_over_maxmemory();
         let throttles = self.awaits_disk() || has_failed;

@@ -4,12 +4,17 @@ use std::time::{Duration, Instant};
 
 use crate::keyspace::tier::{Hand, Relocation};
 use crate::server::Server;
+use crate::server::storage::rest::Rest;
 use crate::{notice, warning};
 
 /// The time between two looks at the file system.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
-/// The time that is left to clients after a step of compaction, if there are any.
+/// Compaction gets as much time of a tick as the requests have taken, so that it keeps up with them; within these bounds.
+const SHORTEST_SLICE: Duration = Duration::from_micros(100);
+const LONGEST_SLICE: Duration = Duration::from_millis(1);
+
+/// The time that is left to clients after a slice, if there are any.
 const REST: Duration = Duration::from_micros(300);
 
 /// For how long a record must be unreadable before a replica gives up its data.
@@ -21,8 +26,7 @@ const KEPT_PART: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     relocation: Option<Relocation>,
-    /// The count of commands at the last step of compaction, and when the next one may begin.
-    stepped: Option<(u64, Instant)>,
+    rest: Rest,
     /// The pass that brings values back.
     hand: Hand,
     /// When the file system was last looked at, and the count of changes then.
@@ -37,8 +41,14 @@ impl Server {
         self.storage.tiering.as_ref().is_some_and(|tiering| {
             self.is_spilling()
                 || self.has_replies_to_continue()
-                || tiering.upkeep.relocation.as_ref().is_some_and(|job| !job.waits())
+                || (self.is_relocating() && tiering.upkeep.rest.is_over(self.clock.instant))
         })
+    }
+
+    /// Whether a compaction of the values on disk has work for the data thread.
+    pub(in crate::server) fn is_relocating(&self) -> bool {
+        let job = self.storage.tiering.as_ref().and_then(|tiering| tiering.upkeep.relocation.as_ref());
+        job.is_some_and(|job| !job.waits())
     }
 
     /// The work of one tick.
@@ -54,17 +64,27 @@ impl Server {
         }
         self.bring_values_back();
         self.continue_replies();
+        self.step_relocation();
+    }
+
+    fn step_relocation(&mut self) {
         let Some(tiering) = &mut self.storage.tiering else { return };
-        let (upkeep, commands) = (&mut tiering.upkeep, self.stats.commands);
-        if let Some(job) = &mut upkeep.relocation
-            && (job.waits() || upkeep.stepped.is_none_or(|(_, next)| self.clock.instant >= next))
-        {
+        let Upkeep { relocation, rest, .. } = &mut tiering.upkeep;
+        let Some(job) = relocation.as_mut().filter(|job| job.waits() || rest.is_over(self.clock.instant))
+        else {
+            return;
+        };
+        let began = Instant::now();
+        let end =
+            began + began.saturating_duration_since(self.clock.instant).clamp(SHORTEST_SLICE, LONGEST_SLICE);
+        loop {
             if let Some(bytes) = job.step(&mut self.keyspace) {
-                upkeep.relocation = None;
                 tiering.counts.compacted += bytes;
+                return *relocation = None;
             }
-            let is_wanted = upkeep.stepped.is_some_and(|(before, _)| before != commands);
-            upkeep.stepped = Some((commands, Instant::now() + if is_wanted { REST } else { Duration::ZERO }));
+            if job.waits() || Instant::now() >= end {
+                return rest.begin(self.stats.commands, REST);
+            }
         }
     }
 
@@ -128,7 +148,8 @@ impl Server {
         let has_failed = self.tiering_write_error().is_some()
             || self.log.file().error().is_some()
             || (self.log.file().is_open() && !self.is_rewriting() && !self.log.file().may_rewrite(now));
-        let is_crowded = volume.is_crowded() && self.spills() && self.keyspace.uses_disk() && !has_failed;
+        let may_wait = self.spills() && self.keyspace.uses_disk() && !has_failed;
+        let is_crowded = volume.is_crowded() && may_wait;
         if is_crowded {
             self.give_up_snapshots();
         }
@@ -137,9 +158,10 @@ impl Server {
             self.log.file_mut().schedule_rewrite();
             self.time_rewrite();
         }
-        let memory = self.memory_limit().map_or(0, |limit| limit / 64).max(1 << 20);
-        // A snapshot holds all segments, so copies would only take more of the volume.
-        let may_compact = volume.may_compact() && !self.is_walking() && !self.replication.is_away();
+        let memory = self.memory_limit().map_or(0, |limit| limit / 32).max(1 << 20);
+        // A snapshot holds all segments while it reads them, so copies would only take more of the volume. A rewrite reads none.
+        let is_read = self.is_walking() && !self.log.file().is_walking();
+        let may_compact = volume.may_compact() && !is_read && !self.replication.is_away();
         let will_be_freed = rewrites || self.is_rewriting() || self.is_walking();
         let next_look = self.written_to_volume() + volume.until_next_look();
         let Some(tiering) = &mut self.storage.tiering else { return };
@@ -148,7 +170,9 @@ impl Server {
             upkeep.relocation = Relocation::begin(&tiering.store, memory as usize);
         }
         upkeep.next_look = next_look;
-        room.is_crowded = is_crowded && (will_be_freed || upkeep.relocation.is_some());
+        let is_under_way = will_be_freed || upkeep.relocation.is_some();
+        room.is_crowded = is_crowded && is_under_way;
+        tiering.slowdown.rate = volume.write_rate().filter(|_| may_wait && is_under_way);
     }
 
     /// Ends the snapshots that can be made later, since no space comes back while one runs.

@@ -16,6 +16,11 @@ const USEFUL_PART: u64 = 64;
 /// The volume is looked at whenever this part of it has been written.
 const LOOK_PART: u64 = 128;
 
+/// Writes slow down from this part before they would have to stop: from the first rate to the second, in bytes a second.
+const SLOWDOWN_PART: u64 = 5;
+const FASTEST: u64 = 256 << 20;
+const SLOWEST: u64 = 1 << 20;
+
 /// The volume at one moment, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Volume {
@@ -48,7 +53,18 @@ impl Volume {
 
     /// Whether writes should wait until space has come back, and some can.
     pub(super) fn is_crowded(self) -> bool {
-        self.free() < self.reserve() && self.gain.max(self.garbage) > self.size / USEFUL_PART
+        self.free() < self.reserve() && self.can_gain()
+    }
+
+    fn can_gain(self) -> bool {
+        self.gain.max(self.garbage) > self.size / USEFUL_PART
+    }
+
+    /// The bytes of writes in a second, if they should leave compaction the time to catch up. So each waits a little, and none for a
+    /// whole compaction and rewrite.
+    pub(super) fn write_rate(self) -> Option<u64> {
+        let left = self.free().saturating_sub(self.reserve()) as f64 / (self.size / SLOWDOWN_PART) as f64;
+        (left < 1.0 && self.can_gain()).then(|| SLOWEST.max((FASTEST as f64 * left * left) as u64))
     }
 
     pub(super) fn needs_rewrite(self) -> bool {
@@ -70,6 +86,19 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writes_slow_down_step_by_step_before_they_stop() {
+        const GB: u64 = 1 << 30;
+        let at =
+            |taken| Volume { size: 100 * GB, taken: taken * GB, base: 5 * GB, gain: 0, garbage: 10 * GB };
+        assert_eq!(at(65).write_rate(), None);
+        let rates: Vec<_> = (66..85).map(|taken| at(taken).write_rate().unwrap()).collect();
+        assert!(rates.is_sorted_by(|earlier, later| earlier > later), "{rates:?}");
+        assert_eq!((rates.last(), at(85).is_crowded(), at(86).is_crowded()), (Some(&SLOWEST), false, true));
+        assert_eq!(Volume { garbage: 0, ..at(84) }.write_rate(), None);
+        assert_eq!(Volume::default().write_rate(), None);
+    }
 
     #[test]
     fn a_full_volume_is_crowded_only_by_what_can_be_freed() {
