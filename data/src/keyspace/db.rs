@@ -8,7 +8,7 @@ use super::compaction::{Cursor, Mover, Progress};
 use super::deadlines::Deadlines;
 use super::entry::{EntryRef, Meta};
 use super::groups::Placement;
-use super::page::{NewValue, Page};
+use super::page::{NewValue, Page, Room};
 use super::pages::{Owner, Pages};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
@@ -212,6 +212,16 @@ impl Db {
         self.change(seen, address.slot, |table, watch| {
             table.insert(watch, address.hash, found, key, value, meta)
         })?
+    }
+
+    /// See [`Pages::reserve`].
+    pub(super) fn reserve<'k>(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        keys: impl Iterator<Item = (&'k [u8], Room)>,
+    ) {
+        self.change(seen, slot, |table, watch| table.reserve(watch, keys));
     }
 
     /// Gives a long string new bytes in the block that it has. Returns false, and changes nothing, if the entry is no such

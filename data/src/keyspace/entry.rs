@@ -241,6 +241,18 @@ impl Head {
     /// Reads the head of the entry that `bytes` begin with.
     #[inline]
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
+        if let Some(&[0, key_len, value_len]) = bytes.first_chunk() {
+            // A short string and nothing else, as most entries are. What callers ask of this head is decided while they are compiled.
+            let (key_len, value_len) = (key_len.into(), value_len.into());
+            return Some(Self {
+                flags: 0,
+                key_len,
+                value_len,
+                meta: Meta::default(),
+                len: 3,
+                is_dotted: false,
+            });
+        }
         let (&flags, rest) = bytes.split_first()?;
         let (key_len, value_len, rest, mut len) = if flags & WIDE == 0 {
             let (&[key_len, value_len], rest) = rest.split_first_chunk()?;

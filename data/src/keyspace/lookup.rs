@@ -76,7 +76,9 @@ impl Keyspace {
     /// If the key holds a value of another type.
     #[inline]
     pub fn read_str(&mut self, at: At, key: &[u8]) -> Result<Option<&[u8]>, WrongType> {
-        self.use_key(at, key).map(|entry| entry.value.string().ok_or(WrongType)).transpose()
+        let Some((address, place)) = self.use_place(at, key) else { return Ok(None) };
+        let page = self.db(at.db).and_then(|db| db.page(address.slot, place));
+        page.and_then(|page| page.string(place.index)).map(Some).ok_or(WrongType)
     }
 
     /// What `count` returns for the HyperLogLog that `key` holds. A long one remembers that until it changes.

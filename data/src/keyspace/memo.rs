@@ -17,6 +17,7 @@ pub(super) struct Memo {
     at: Cell<usize>,
 }
 
+#[inline]
 fn identity(key: &[u8]) -> (usize, usize) {
     (key.as_ptr() as usize, key.len())
 }

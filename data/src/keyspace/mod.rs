@@ -19,6 +19,7 @@ mod expiry;
 mod groups;
 mod lapse;
 mod lazy;
+mod load;
 mod lookup;
 mod memo;
 mod observe;
@@ -52,6 +53,7 @@ use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
 pub use lapse::{Lapse, Lapsed};
 pub use lazy::LazyFree;
+pub(crate) use load::Coming;
 pub use lookup::Lookups;
 use memo::Memo;
 pub use observe::WriteObserver;
@@ -394,6 +396,7 @@ impl Keyspace {
         }
     }
 
+    #[inline]
     fn expiry_after(&mut self, at: At, key: &[u8], expire: Expire) -> u64 {
         if self.notes_touched() {
             // Watchers are told both: that the old key expired, and that there is a new one.
@@ -404,35 +407,6 @@ impl Keyspace {
             Expire::Keep => self.find(at, key).map_or(0, |entry| entry.expire_at),
             Expire::At(time) => time,
         }
-    }
-
-    /// Sets the value of `key` as it comes from a file or from a master. The clock is not checked.
-    pub fn insert_loaded(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
-        let noted = self.memo.recall(db, key);
-        let Some((found, _)) = self.writable(db) else { return };
-        let address = address_of(noted, found, key);
-        let place = found.find(address, key).map(|(place, _)| place);
-        self.put(db, address, place, key, value, Meta::expiring(expire_at));
-    }
-
-    /// Like [`Keyspace::insert_loaded`], and sets how the key was used until now, if that is recorded.
-    pub fn load(&mut self, at: At, key: &[u8], value: Value, expire_at: u64, usage: Option<Usage>) {
-        let access = self.tracking.restored(usage, at.now);
-        let noted = self.memo.recall(at.db, key);
-        let Some((found, _)) = self.writable(at.db) else { return };
-        let address = address_of(noted, found, key);
-        let place = found.find(address, key).map(|(place, _)| place);
-        self.put(at.db, address, place, key, value, Meta { expire_at, access });
-    }
-
-    /// Like [`Keyspace::load`], for a string.
-    pub fn load_str(&mut self, at: At, key: &[u8], text: &[u8], expire_at: u64, usage: Option<Usage>) {
-        let access = self.tracking.restored(usage, at.now);
-        let noted = self.memo.recall(at.db, key);
-        let Some((found, seen)) = self.writable(at.db) else { return };
-        let address = address_of(noted, found, key);
-        let place = found.find(address, key).map(|(place, _)| place);
-        found.insert(seen, address, place, key, NewValue::string(text), Meta { expire_at, access });
     }
 
     fn put(

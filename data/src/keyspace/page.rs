@@ -7,6 +7,7 @@
 
 mod compaction;
 mod edit;
+mod split;
 #[cfg(test)]
 mod tests;
 mod tier;
@@ -20,7 +21,8 @@ use smallvec::SmallVec;
 use super::entry::{DOT_AT, EntryRef, Head, KEY_MAX, Meta, STRING_MAX};
 use super::prefetch;
 use super::tier::{Stub, placeholder};
-use super::value::{Bloom, Str, Stream, Tap, Value, ValueRef};
+use super::value::{Bloom, Kind, Str, Stream, Tap, Value, ValueRef};
+pub(super) use split::Room;
 pub(super) use tier::Residence;
 
 /// Entries of a group of the directory.
@@ -423,6 +425,17 @@ impl Page {
         Some(EntryRef { key, value, expire_at, access, cold: None, dot: head.dot(tail) })
     }
 
+    /// The bytes of the entry at a place, if it has a string in memory. This decodes less than [`Page::entry`].
+    #[inline]
+    pub(super) fn string(&self, index: usize) -> Option<&[u8]> {
+        let tail = self.tail(index)?;
+        let head = Head::read(tail)?;
+        match head.is_string() {
+            true => tail.get(head.len() + head.key_len()..head.entry_len()),
+            false => Str::of(self.objects.as_ref()?.get(head.object_index()?)?.value()).map(Str::bytes),
+        }
+    }
+
     /// When the entry at a place expires; 0: never.
     pub(super) fn expire_at(&self, index: usize) -> u64 {
         self.head(index).map_or(0, |head| head.meta.expire_at)
@@ -611,75 +624,6 @@ impl Page {
         }
         self.trim();
         object
-    }
-
-    /// Moves an entry from another page to this one. In the other page it counts as garbage, but keeps its index.
-    /// Fails if this page would be too large.
-    fn adopt(&mut self, from: &mut Self, index: usize) -> Result<(), Full> {
-        let Some(head) = from.head(index) else { return Ok(()) };
-        self.reserve(head.entry_len() + 2)?;
-        let object = head.object_index().and_then(|object| from.objects.as_mut()?.take(object));
-        let content = from.tail(index).and_then(|tail| tail.get(head.len()..head.entry_len()));
-        let head = match object {
-            Some(object) => head.with_object(self.objects.get_or_insert_default().add(object) as u16),
-            None => head,
-        };
-        let offset = self.write(&head, content.unwrap_or_default(), &[]);
-        if let Some(dot) = from.tail(index).and_then(|tail| head.dot(tail)) {
-            self.write_dot(offset, dot);
-        }
-        self.set_lane(self.len(), from.tag(index), offset);
-        self.count += 1;
-        Ok(())
-    }
-
-    /// Moves entries to a new page, which is returned: those for whose keys `leaves` is true.
-    pub(super) fn split(&mut self, leaves: impl Fn(&[u8]) -> bool) -> Self {
-        let chosen: Vec<bool> = (0..self.len()).map(|index| self.key(index).is_some_and(&leaves)).collect();
-        let mut pages = [self.sized_for(&chosen, false), self.sized_for(&chosen, true)];
-        for (index, leaves) in chosen.into_iter().enumerate() {
-            if let Some(page) = pages.get_mut(usize::from(leaves)) {
-                // Both pages have room, because they were sized for their entries.
-                let _ = page.adopt(self, index);
-            }
-        }
-        let [stay, left] = pages;
-        *self = stay;
-        left
-    }
-
-    /// An empty page with room for the chosen entries, or, if `wanted` is false, for the others.
-    fn sized_for(&self, chosen: &[bool], wanted: bool) -> Self {
-        let places =
-            chosen.iter().enumerate().filter(|(_, leaves)| **leaves == wanted).map(|(index, _)| index);
-        let (count, bytes, objects) = places.fold((0, 0, 0), |(count, bytes, objects), index| {
-            let head = self.head(index);
-            let object = head.as_ref().is_some_and(|head| head.object_index().is_some());
-            (count + 1, bytes + head.map_or(0, |head| head.entry_len() + 2), objects + usize::from(object))
-        });
-        let mut page = Self::new(self.version);
-        if objects > 0 {
-            let list = SmallVec::with_capacity(objects);
-            page.objects = Some(Box::new(Objects { list, ..Objects::default() }));
-        }
-        if count > 0 {
-            let capacity = (bytes + usize::div_ceil(count, LANES) * GROUP).min(PAGE_MAX);
-            page.bytes = vec![0; size_class(capacity)].into_boxed_slice();
-        }
-        page
-    }
-
-    /// Takes over all entries of another page.
-    /// Fails if this page would be too large. Then no entry is moved.
-    pub(super) fn merge(&mut self, mut other: Self) -> Result<(), (Full, Self)> {
-        let both = self.live_bytes() + other.live_bytes() + 4 * (self.len() + other.len() + LANES);
-        if both > PAGE_MAX / 2 {
-            return Err((Full, other));
-        }
-        for index in 0..other.len() {
-            let _ = self.adopt(&mut other, index);
-        }
-        Ok(())
     }
 }
 

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::compaction::{Cursor, Mover, Progress};
 use super::entry::{EntryRef, Meta};
-use super::page::{NewValue, Page};
+use super::page::{NewValue, Page, Room};
 use super::value::Value;
 
 /// Average number of entries per page above which a page is added.
@@ -22,6 +22,12 @@ const PAGE_ENTRIES: usize = 40;
 const PAGE_BYTES: usize = 4096;
 /// Pages are merged when the averages fall below this fraction of the limits for splitting.
 const MERGE_FRACTION: usize = 4;
+
+/// How many pages so many entries should have, if they take so many bytes there.
+#[inline]
+fn pages_for(entries: usize, bytes: usize) -> usize {
+    entries.div_ceil(PAGE_ENTRIES).max(bytes.div_ceil(PAGE_BYTES).min(entries.div_ceil(4)))
+}
 
 /// The hash of a key, from which its page and its tag are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,7 +207,15 @@ impl Pages {
                 {
                     return Some(None);
                 }
-                page.reserve(Page::entry_len(key, new, meta)).ok()?;
+                let len = Page::entry_len(key, new, meta);
+                if let Some(place) = place.filter(|place| page.is_stub_of(place.index, len))
+                    && let Some(NewValue::Object(object)) =
+                        value.take_if(|new| matches!(new, NewValue::Object(_)))
+                {
+                    page.replace_stub(place.index, key, object, meta);
+                    return Some(None);
+                }
+                page.reserve(len).ok()?;
                 let value = value.take()?;
                 Some(match place {
                     Some(place) => page.replace(place.index, key, value, meta),
@@ -222,6 +236,25 @@ impl Pages {
         self.len += usize::from(found.is_none());
         self.grow(owner);
         object
+    }
+
+    /// Makes the pages for these keys, which must be inserted next. Does nothing if there are pages.
+    pub(super) fn reserve<'k>(&mut self, owner: &impl Owner, keys: impl Iterator<Item = (&'k [u8], Room)>) {
+        if !self.list.is_empty() {
+            return;
+        }
+        let keys: Vec<_> = keys.map(|(key, room)| (owner.hash(key), room)).collect();
+        let count = pages_for(keys.len(), keys.iter().map(|(_, room)| room.bytes()).sum());
+        self.list.reserve_exact(count);
+        self.list.resize_with(count, || owner.new_page());
+        let mut rooms = vec![Room::default(); count];
+        for (hash, room) in keys {
+            rooms.get_mut(self.page_of(hash)).into_iter().for_each(|sum| *sum += room);
+        }
+        for (page, room) in self.list.iter_mut().zip(rooms) {
+            *page = Page::with_room(page.version, room);
+            self.memory += page.memory();
+        }
     }
 
     /// See [`Page::patch`].
@@ -300,8 +333,7 @@ impl Pages {
     }
 
     fn grow(&mut self, owner: &mut impl Owner) {
-        let pages = self.list.len();
-        if self.len > pages * PAGE_ENTRIES || (self.live_bytes > pages * PAGE_BYTES && self.len > pages * 4) {
+        if pages_for(self.len, self.live_bytes) > self.list.len() {
             self.split_next(owner);
         }
     }

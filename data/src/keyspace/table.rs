@@ -6,7 +6,7 @@ use kv_core::slot::Slot;
 use super::WriteObserver;
 use super::compaction::{Cursor, Mover, Progress};
 use super::entry::{EntryRef, Meta};
-use super::page::{NewValue, Page};
+use super::page::{NewValue, Page, Room};
 pub(super) use super::pages::{KeyHash, Place};
 use super::pages::{Owner, Pages};
 use super::value::Value;
@@ -160,6 +160,11 @@ impl SlotTable {
         let object = self.pages.insert(watch, hash, found, key, value, meta);
         self.count_expiry(before, meta.expire_at);
         found.map(|_| Gone { object, expire_at: before })
+    }
+
+    /// See [`Pages::reserve`].
+    pub(super) fn reserve<'k>(&mut self, watch: &Watch<'_>, keys: impl Iterator<Item = (&'k [u8], Room)>) {
+        self.pages.reserve(watch, keys);
     }
 
     /// See [`Page::patch`].

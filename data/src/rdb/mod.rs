@@ -2,6 +2,7 @@
 //!
 //! Source: `rdb.h` and `rdb.c` of Redis.
 
+mod batches;
 mod blooms;
 mod cold;
 pub mod dump;

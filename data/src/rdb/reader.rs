@@ -72,7 +72,7 @@ pub fn read(
             shown = databases as u64;
             Ok(())
         }
-        Found::Item(_) | Found::Dot(_) => Ok(()),
+        Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
         _ => Err(NO_DISK),
     })
 }
@@ -103,6 +103,8 @@ pub(super) enum Found<'a> {
         expire_at: u64,
         usage: Option<Usage>,
     },
+    /// Nothing follows, and the checksum is right.
+    End,
 }
 
 /// Is told whenever a collection that is being read has grown.
@@ -215,6 +217,7 @@ pub(super) fn read_all(
         check(&mut source)?;
     }
     source.settle();
+    show(Found::End).map_err(|kind| source.error(kind))?;
     Ok(aux)
 }
 

@@ -222,6 +222,30 @@ fn strings_of_every_length_are_compressed_and_come_back() {
 }
 
 #[test]
+fn keys_of_many_batches_all_arrive_and_take_no_more_memory_than_when_they_were_set() {
+    let (mut keyspace, mut random) = (sample(), fastrand::Rng::with_seed(1));
+    for n in 0..20_000 {
+        // Few slots, so that each has many pages, and some span batches.
+        let key = format!("{{{}}}{n}", n % 30);
+        let value =
+            vec![n as u8; if n % 500 == 0 { 20_000 } else { random.choice([0, 8, 300, 600]).unwrap() }];
+        keyspace.insert_loaded(
+            n % 4,
+            key.as_bytes(),
+            Value::string(&value),
+            random.choice([0, 1 << 42]).unwrap(),
+        );
+    }
+    let mut loaded = load(&write(&keyspace, &Aux::default())[..], 16).unwrap().keyspace;
+    assert!(content(&loaded) == content(&keyspace));
+    assert!(loaded.used_memory() <= keyspace.used_memory() / 100 * 101);
+    for at in (0..16).map(|db| At { db, now: 0 }) {
+        keyspace.entries(at).for_each(|entry| assert!(loaded.remove(at, entry.key)));
+    }
+    assert_eq!((loaded.total(), loaded.used_memory()), (0, 0));
+}
+
+#[test]
 fn how_keys_were_used_comes_back_if_the_policy_asks_for_it() {
     let frequency = Tracking::Frequency { log_factor: 10, decay_minutes: 1 };
     for (tracking, usage) in [(Tracking::Recency, Usage::Idle(1000)), (frequency, Usage::Frequency(77))] {

@@ -124,6 +124,7 @@ impl RequestParser {
     ///
     /// # Errors
     /// If the bytes are not a valid request.
+    #[inline]
     pub fn parse(
         &mut self,
         buffer: &[u8],
@@ -161,6 +162,7 @@ impl RequestParser {
         self.arguments(buffer, remaining, limits, request)
     }
 
+    #[inline]
     fn arguments(
         &mut self,
         buffer: &[u8],

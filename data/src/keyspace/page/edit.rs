@@ -39,16 +39,19 @@ impl Page {
         let mut fill = || {
             let offset = self.offset(index)?;
             let entry = self.bytes.get_mut(offset..)?;
-            let (old, new) = (Head::read(entry)?, Head::string(key, bytes.len(), false, meta));
-            let new = if old.len() == new.len() { new } else { new.dotted(old.is_dotted()) };
+            let old = Head::read(entry)?;
+            let start = old.len() + old.key_len();
             let is_same = old.is_string()
-                && (old.len(), old.entry_len()) == (new.len(), new.entry_len())
-                && old.meta.expire_at == meta.expire_at;
-            let entry = entry.get_mut(..old.entry_len()).filter(|_| is_same)?;
-            new.write(entry)?.get_mut(key.len()..)?.copy_from_slice(bytes);
+                && old.entry_len() == start + bytes.len()
+                && old.meta.expire_at == meta.expire_at
+                && old.meta.access.is_some() == meta.access.is_some();
+            entry.get_mut(start..old.entry_len()).filter(|_| is_same)?.copy_from_slice(bytes);
+            if old.is_edited() || old.meta.access != meta.access {
+                Head::string(key, bytes.len(), false, meta).dotted(old.is_dotted()).write(entry);
+            }
             Some(())
         };
-        bytes.len() <= STRING_MAX && fill().is_some()
+        fill().is_some()
     }
 
     /// Overwrites a string from `offset` on, like `SETRANGE`. Returns false, and changes nothing, if the value is
@@ -130,9 +133,20 @@ impl Page {
         Ok(())
     }
 
-    /// Lets an entry of `len` bytes have `more` bytes at its end: the entries behind it move. The caller then writes a
-    /// head with the new length.
+    /// The bytes of an entry and of the garbage behind it.
+    fn extent(&self, index: usize) -> Option<usize> {
+        let own = self.offset(index)?;
+        let behind = (0..self.len()).filter_map(|other| self.offset(other)).filter(|offset| *offset > own);
+        Some(behind.min().unwrap_or(self.used as usize) - own)
+    }
+
+    /// Lets an entry of `len` bytes have `more` bytes at its end. It takes the garbage there, or else the entries behind it move.
+    /// The caller then writes a head with the new length.
     fn lengthen(&mut self, index: usize, len: usize, more: usize) -> Result<(), Full> {
+        if self.garbage as usize >= more && self.extent(index).is_some_and(|extent| extent >= len + more) {
+            self.garbage -= more as u32;
+            return Ok(());
+        }
         self.make_room(more, self.len())?;
         let Some(offset) = self.offset(index) else { return Ok(()) };
         self.bytes.copy_within(offset + len..self.used as usize, offset + len + more);

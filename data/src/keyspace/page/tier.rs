@@ -3,7 +3,7 @@
 use kv_disk::Locator;
 
 use super::{Object, Objects, Page};
-use crate::keyspace::entry::Head;
+use crate::keyspace::entry::{Head, Meta};
 use crate::keyspace::prefetch;
 use crate::keyspace::tier::Stub;
 use crate::keyspace::value::Value;
@@ -84,6 +84,25 @@ impl Page {
         let old = self.head(index)?;
         let object = self.objects.get_or_insert_default().add(Object::Clean(Box::new((locator, value))));
         self.set_content(index, &old, old.loaded(object as u16), &[])
+    }
+
+    /// Whether an entry is a stub of at least `len` bytes.
+    #[inline]
+    pub(in crate::keyspace) fn is_stub_of(&self, index: usize, len: usize) -> bool {
+        self.is_cold(index) && self.head(index).is_some_and(|head| head.entry_len() >= len)
+    }
+
+    /// Gives a cold entry a new value where it is, which must [have the room](Page::is_stub_of). Its next stub then finds that room again.
+    pub(in crate::keyspace) fn replace_stub(
+        &mut self,
+        index: usize,
+        key: &[u8],
+        value: Value,
+        meta: Meta,
+    ) -> Option<()> {
+        let old = self.head(index)?;
+        let object = self.objects.get_or_insert_default().add(Object::Value(value));
+        self.set_content(index, &old, Head::object(Some(key), object as u16, meta), &[])
     }
 
     /// Gives a clean value another record, or none.

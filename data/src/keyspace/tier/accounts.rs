@@ -67,6 +67,7 @@ impl Db {
             .unwrap_or(0)
     }
 
+    #[inline]
     pub(in crate::keyspace) fn page(&self, slot: Slot, place: Place) -> Option<&Page> {
         self.slot(slot)?.pages().get(place.page)
     }

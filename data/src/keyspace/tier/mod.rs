@@ -165,7 +165,7 @@ impl Keyspace {
     /// The bytes that keys and values take, in memory and on disk together.
     #[must_use]
     pub fn data_bytes(&self) -> usize {
-        self.used_memory() + self.cold().bytes
+        self.used_memory() + self.tier.as_ref().map_or(0, |_| self.cold().bytes)
     }
 
     /// The page at the hand or behind it, and its position. The hand moves on. `None` at the end, from where it begins again.
