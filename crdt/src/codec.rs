@@ -7,7 +7,7 @@ use smallvec::{Array, SmallVec};
 
 use crate::{
     Absent, Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place,
-    Register, Removal, Reset, Route, SlotCopy, Span, Update,
+    Register, Reset, Route, SlotCopy, Span, Tombstone, Update,
 };
 
 /// No clock reaches this hybrid time. A later one would leave a clock no room to go on.
@@ -213,7 +213,7 @@ records! {
     Reset { of run total }
     Place<'a> { kind name }
     Change<'a> { place removes adds }
-    Absent { evicted removals recent }
+    Absent { evicted forgotten tombstones }
     Clear { seen spared }
     Edit<'a> { base commands }
     Span { after last needs }
@@ -233,7 +233,7 @@ impl Wire<'_> for Dot {
     }
 }
 
-impl Wire<'_> for Removal {
+impl Wire<'_> for Tombstone {
     fn write(&self, out: &mut Vec<u8>) {
         self.dot().write(out);
         out.extend_from_slice(&self.key.to_le_bytes());
@@ -322,6 +322,7 @@ impl<'a> Wire<'a> for Content<'a> {
 const DELTA: u8 = b'd';
 const CONTEXT: u8 = b'c';
 const ABSENT: u8 = b'a';
+const MORE_ABSENT: u8 = b'm';
 const EVICTION: u8 = b'e';
 const CAUGHT_UP: u8 = b'u';
 
@@ -348,6 +349,11 @@ impl<'a> Wire<'a> for Update<'a> {
                 slot.write(out);
                 absent.write(out);
             }
+            Self::MoreAbsent(slot, absent) => {
+                out.push(MORE_ABSENT);
+                slot.write(out);
+                absent.write(out);
+            }
             Self::Eviction(slot, db, atoms) => {
                 out.push(EVICTION);
                 (*slot, *db).write(out);
@@ -365,6 +371,7 @@ impl<'a> Wire<'a> for Update<'a> {
             [DELTA] => from.read().map(Self::Delta),
             [CONTEXT] => Ok(Self::Context(from.read()?, from.read()?)),
             [ABSENT] => Ok(Self::Absent(from.read()?, from.read()?)),
+            [MORE_ABSENT] => Ok(Self::MoreAbsent(from.read()?, from.read()?)),
             [EVICTION] => Ok(Self::Eviction(from.read()?, from.read()?, from.read()?)),
             [CAUGHT_UP] => Ok(Self::CaughtUp(from.read()?, from.read()?, from.read()?)),
             _ => Err(Malformed),
@@ -386,7 +393,7 @@ impl Update<'_> {
         let ([tag], slot) = (from.array().ok()?, from.read().ok()?);
         let origin = match tag {
             DELTA => Some(from.read::<Option<Span>>().ok()??.last.origin),
-            ABSENT | EVICTION | CAUGHT_UP => return None,
+            ABSENT | MORE_ABSENT | EVICTION | CAUGHT_UP => return None,
             _ => None,
         };
         Some(Route { slot, origin })

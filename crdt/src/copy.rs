@@ -13,7 +13,7 @@ pub struct SlotCopy<'a> {
     pub base: Context,
     /// The context of the sender.
     pub context: Context,
-    /// What the sender has evicted and removed.
+    /// What the sender has evicted and removed, [since](Absent::since) `base`.
     pub absent: Absent,
     /// The dots of all atoms of the sender, in ascending order.
     pub live: Vec<Dot>,
@@ -34,8 +34,7 @@ pub struct Missing<'a> {
     pub atom: Atom<'a>,
 }
 
-/// A merge removes what [`SlotCopy::removes`] says unless [`SlotCopy::spares`] does, adds what [`SlotCopy::adds`] says, and joins the
-/// contexts and [`Absent`], all in one step.
+/// A merge removes what [`Merge`](crate::Merge) says, adds what [`SlotCopy::adds`] says, and joins the contexts, all in one step.
 impl<'a> SlotCopy<'a> {
     /// Whether a slot with this context can merge the copy. It cannot if it has lost writes since it asked.
     #[must_use]
@@ -45,7 +44,7 @@ impl<'a> SlotCopy<'a> {
 
     /// Whether the sender has removed or evicted the atom with this dot.
     #[must_use]
-    pub fn removes(&self, dot: Dot) -> bool {
+    pub fn lacks(&self, dot: Dot) -> bool {
         self.context.covers(dot) && self.live.binary_search(&dot).is_err()
     }
 

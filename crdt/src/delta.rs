@@ -151,8 +151,10 @@ pub enum Update<'a> {
     Delta(Delta<'a>),
     /// The slot has this context now, after a merge or a move. A site whose context does not cover it is behind. The key is empty.
     Context(Slot, Context),
-    /// The slot knows this now, after a merge or a move. It concerns no other site. The key is empty.
+    /// The slot knows this now, after a move. It concerns no other site. The key is empty.
     Absent(Slot, Absent),
+    /// The slot knows this [besides](Absent::extend), after a merge. It concerns no other site. The key is empty.
+    MoreAbsent(Slot, Absent),
     /// The key is evicted from this database; the context has its atoms. Records of removals stay. It concerns no other site.
     Eviction(Slot, usize, Context),
     /// Whether the slots from the first to the second are *caught up*: they have had the writes of all sites at some time. It concerns no

@@ -24,6 +24,6 @@ pub use codec::{Malformed, Reader, Wire};
 pub use copy::{Missing, SlotCopy};
 pub use delta::{Admission, Change, Clear, Delta, Edit, Kind, Place, Route, Span, Update};
 pub use dot::{Clock, Context, Dot, Origin};
-pub use eviction::{Absent, Removal, is_evictable};
+pub use eviction::{Absent, Merge, Tombstone, is_evictable};
 pub use number::Amount;
 pub use register::{Atom, Content, Count, Register, Reset, Shown, expiry};

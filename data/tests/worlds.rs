@@ -143,6 +143,7 @@ impl Master for Node {
     }
 
     fn forget(&mut self, now: u64, before_ms: u64) -> Updates {
+        active::forget_tombstones(&mut self.keyspace, before_ms, usize::MAX);
         self.with(now, false, |site, ctx| _ = site.sweep_resets(ctx, &SlotSet::all(), before_ms, usize::MAX))
             .0
     }

@@ -57,7 +57,7 @@ fn merging_is_idempotent() {
         let Some(copy) = b.copy(0, Context::default()) else { continue };
         let (copy, once) = (SlotCopy::decode(&copy).expect("a copy"), join(&a, &b));
         assert_eq!(copy.adds(&once.context(0)).count(), 0);
-        assert!(!once.atoms(0).iter().any(|missing| copy.removes(missing.atom.dot)));
+        assert!(!once.atoms(0).iter().any(|missing| copy.lacks(missing.atom.dot)));
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use fastrand::Rng;
 use kv_core::slot::Slot;
 use kv_crdt::{
-    Absent, Admission, Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Missing,
-    Origin, Place, Register, Shown, SlotCopy, Update, Wire,
+    Absent, Admission, Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Merge,
+    Missing, Origin, Place, Register, Shown, SlotCopy, Update, Wire,
 };
 
 use crate::sites::{Command, ELEMENTS, KEYS, Key, Master, SLOTS, Updates, View, key_of, slot_of};
@@ -189,13 +189,15 @@ impl Master for Model {
         // The edit of a list must be the only delta of its command, as it may find a site behind.
         let base = self.base(key).filter(|_| spared.is_some() && matches!(command, Command::Push(_)));
         let base = base.map(|base| base.dot);
-        if base.is_none() {
+        // A `SET` is one delta, too: nothing but its value tells of what it has replaced.
+        if base.is_none() && !matches!(command, Command::Set(..)) {
             self.emit(key, now, &mut out, |writer| writer.clear(spared));
         }
         let expire_at = self.expire_at(key);
         let bytes = |text: &str| Cow::from(text.as_bytes().to_vec());
         self.emit(key, now, &mut out, |writer| match *command {
             Command::Set(ref text, expire_at) => {
+                writer.clear(None);
                 writer.write(Place::WHOLE, Content::Value { bytes: bytes(text), is_dump: false, expire_at });
             }
             Command::Push(ref item) => {
@@ -252,6 +254,7 @@ impl Master for Model {
     }
 
     fn forget(&mut self, now: u64, before_ms: u64) -> Updates {
+        self.absent.iter_mut().for_each(|absent| absent.forget(|dot| dot.unix_ms() < before_ms));
         let mut out = Updates::new();
         for key in 0..KEYS.len() {
             self.emit(key, now, &mut out, |writer| {
@@ -272,7 +275,7 @@ impl Master for Model {
                 Admission::Known
             }
             Update::Context(..) => Admission::Behind,
-            Update::Absent(..) | Update::Eviction(..) | Update::CaughtUp(..) => {
+            Update::Absent(..) | Update::MoreAbsent(..) | Update::Eviction(..) | Update::CaughtUp(..) => {
                 panic!("an update leaves its site")
             }
             Update::Delta(delta) => {
@@ -290,17 +293,15 @@ impl Master for Model {
             Update::Delta(delta) => delta,
             Update::Context(slot, context) => return self.set_context(slot, context),
             Update::Absent(slot, absent) => return self.absent[usize::from(slot)] = absent,
+            Update::MoreAbsent(slot, more) => return self.absent[usize::from(slot)].extend(&more),
             Update::CaughtUp(..) => return,
             Update::Eviction(slot, _, atoms) => {
                 self.keys[key].values_mut().for_each(|it| it.retain(|atom| atom.reset().is_some()));
-                return self.absent[usize::from(slot)].evicted.join(&atoms);
+                return self.absent[usize::from(slot)].add_eviction(&atoms, 0, KEYS[key]);
             }
         };
         if let Some(span) = delta.span.as_ref().filter(|_| delta.is_removal()) {
-            let absent = &mut self.absent[usize::from(delta.slot)];
-            absent.add_removal(span.last, 0, KEYS[key]);
-            // A world has too few removals to reach the real bound.
-            absent.keep_recent(2);
+            self.absent[usize::from(delta.slot)].add_tombstone(span.last, 0, KEYS[key]);
         }
         let edited =
             delta.edit.map(|edit| [self.base(key).expect("a list").bytes(), &edit.commands[0][0]].concat());
@@ -337,7 +338,7 @@ impl Master for Model {
                 atom: atom.clone(),
             })
             .collect();
-        let absent = self.absent[usize::from(slot)].clone();
+        let absent = self.absent[usize::from(slot)].since(&base);
         Some(SlotCopy { slot, base, context, absent, live, missing }.encode())
     }
 
@@ -346,16 +347,15 @@ impl Master for Model {
         if !copy.fits(&own) || own.covers_all(&copy.context) {
             return Updates::new();
         }
-        let spares = copy.spares(&own);
-        let removed = self.each_atom(copy.slot).filter(|(.., atom)| copy.removes(atom.dot));
-        let removed = removed.filter(|(key, place, atom)| !spares(0, KEYS[*key], place.kind, atom));
+        let mut merge = Merge::new(copy, &own);
+        let removed = self
+            .each_atom(copy.slot)
+            .filter(|(key, place, atom)| merge.removes(0, KEYS[*key], place.kind, atom));
         let mut out: Updates =
             removed.map(|(key, place, atom)| patch(key, place, Some(atom.dot), None)).collect();
         out.extend(copy.adds(&own).map(|it| patch(key_of(&it.key), &it.place, None, Some(&it.atom))));
         own.join(&copy.context);
-        let mut absent = self.absent[usize::from(copy.slot)].clone();
-        absent.join(&copy.absent);
-        out.push((0, Update::Absent(copy.slot, absent).encode()));
+        out.push((0, Update::MoreAbsent(copy.slot, merge.finish()).encode()));
         out.push((0, Update::Context(copy.slot, own).encode()));
         out
     }

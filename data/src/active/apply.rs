@@ -66,7 +66,9 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     let delta = match Update::decode(update)? {
         Update::Context(slot, context) if own(slot).covers_all(&context) => return Ok(Admission::Known),
         Update::Context(..) => return Ok(Admission::Behind),
-        Update::Absent(..) | Update::Eviction(..) | Update::CaughtUp(..) => return Err(Malformed),
+        Update::Absent(..) | Update::MoreAbsent(..) | Update::Eviction(..) | Update::CaughtUp(..) => {
+            return Err(Malformed);
+        }
         Update::Delta(delta) => delta,
     };
     check(keyspace, delta.db)?;
@@ -93,6 +95,7 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
         Update::Delta(delta) => apply_delta(ctx, Name { db: delta.db, key }, delta)?,
         Update::Context(slot, context) => active.set_context(slot, context),
         Update::Absent(slot, absent) => active.set_absent(slot, absent),
+        Update::MoreAbsent(slot, more) => active.add_absent(slot, |absent| absent.extend(&more)),
         Update::CaughtUp(first, last, are) => active.set_caught_up(first, last, are),
         Update::Eviction(slot, db, atoms) => {
             check(ctx.keyspace, db)?;

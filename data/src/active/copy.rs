@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use kv_core::slot::Slot;
 use kv_crdt::{
-    Atom, Change, Clear, Context, Delta, Dot, Kind, Malformed, Missing, Place, Register, SlotCopy,
+    Absent, Atom, Change, Clear, Context, Delta, Dot, Kind, Malformed, Merge, Missing, Place, Register,
+    SlotCopy, Update, Wire,
 };
 use smallvec::{SmallVec, smallvec};
 
@@ -184,7 +185,8 @@ pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'
     };
     while walk.step(keyspace, slot, &mut show) {}
     live.sort_unstable();
-    Some(SlotCopy { slot, base, context, absent: absent(keyspace, slot), live, missing })
+    let absent = absent(keyspace, slot, &base);
+    Some(SlotCopy { slot, base, context, absent, live, missing })
 }
 
 /// The updates that merge a copy, to be [applied](super::apply) in one step. There are none if it does not [fit](SlotCopy::fits).
@@ -198,9 +200,9 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Comman
     }
     // What was replaced goes in the same change as its successor comes. So no key vanishes in between, and no conflict is seen.
     let mut changes = std::collections::BTreeMap::new();
-    let (mut walk, spares) = (Walk::default(), copy.spares(&own));
+    let (mut walk, mut merge) = (Walk::default(), Merge::new(copy, &own));
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
-        let goes = |atom: &&Atom<'_>| copy.removes(atom.dot) && !spares(name.db, name.key, place.kind, atom);
+        let goes = |atom: &&Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
         for dot in register.atoms().iter().filter(goes).map(|atom| atom.dot) {
             let at: (usize, Vec<u8>, Kind, Vec<u8>) =
                 (name.db, name.key.to_vec(), place.kind, place.name.to_vec());
@@ -222,9 +224,11 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Comman
     }
     patch.end();
     own.join(&copy.context);
-    let mut absent = absent(keyspace, copy.slot);
-    absent.join(&copy.absent);
-    out.push_known(copy.slot, own, absent);
+    let learnt = merge.finish();
+    if learnt != Absent::default() {
+        out.push(b"", |out| Update::MoreAbsent(copy.slot, learnt).write(out));
+    }
+    out.push(b"", |out| Update::Context(copy.slot, own).write(out));
     Ok(out)
 }
 
@@ -235,10 +239,10 @@ pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
         key.len() + place.name.len() + Dot::BYTES + atom.bytes().len()
     };
     let own = context(keyspace, copy.slot);
-    let (mut walk, spares, mut removed) = (Walk::default(), copy.spares(&own), 0);
+    let (mut walk, mut merge, mut removed) = (Walk::default(), Merge::new(copy, &own), 0);
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
-        let goes = |atom: &Atom<'_>| copy.removes(atom.dot) && !spares(name.db, name.key, place.kind, atom);
-        if register.atoms().iter().any(goes) {
+        let mut goes = |atom: &Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
+        if register.atoms().iter().any(&mut goes) {
             let atoms = with_bytes(keyspace, name, &place, register).filter(goes);
             removed += atoms.map(|atom| size(name.key, &place, &atom)).sum::<usize>();
         }

@@ -5,7 +5,7 @@ use kv_crdt::{Context, Update, Wire, is_evictable};
 
 use super::Site;
 use super::stored::{Header, Name};
-use crate::keyspace::{Keyspace, Layer, Policy, Pool};
+use crate::keyspace::{Active, Keyspace, Layer, Policy, Pool};
 
 /// How often keys are drawn before a site gives up, since it has too few that it may evict.
 const MOST_DRAWS: usize = 32;
@@ -21,7 +21,21 @@ pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, atoms:
     if name.entry(keyspace, Layer::Headers).is_some() {
         name.remove(keyspace, Layer::Headers);
     }
-    keyspace.active_mut().add_evicted(slot, atoms);
+    keyspace.active_mut().add_absent(slot, |absent| absent.add_eviction(atoms, name.db, name.key));
+}
+
+/// Forgets the [tombstones](kv_crdt::Tombstone) from before a Unix time, and the oldest of the others if they take more than so many bytes.
+/// With another time than before, it visits all of them.
+pub fn forget_tombstones(keyspace: &mut Keyspace, before_ms: u64, most_bytes: usize) {
+    let active = keyspace.active_mut();
+    active.expire_tombstones(before_ms);
+    active.limit_tombstones(most_bytes);
+}
+
+/// The bytes of all tombstones.
+#[must_use]
+pub fn tombstones_memory(keyspace: &Keyspace) -> usize {
+    keyspace.active().map_or(0, Active::tombstones_memory)
 }
 
 /// The database in which an update creates its key with a value that may have lost against an evicted one. The key is then best evicted

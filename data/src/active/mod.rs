@@ -16,7 +16,7 @@ use std::ops::Range;
 
 pub use apply::{admit, apply, grows};
 pub use copy::{Walk, copy, grows_by_merge, merge, purge};
-pub use eviction::may_have_lost;
+pub use eviction::{forget_tombstones, may_have_lost, tombstones_memory};
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
@@ -62,15 +62,10 @@ impl Updates {
         self.bytes.get(start + key.len()..).unwrap_or_default()
     }
 
-    /// Adds the updates that set what a slot knows.
-    fn push_known(&mut self, slot: Slot, context: Context, absent: Absent) {
-        self.push(b"", |out| Update::Absent(slot, absent).write(out));
-        self.push(b"", |out| Update::Context(slot, context).write(out));
-    }
-
     /// Adds the updates with which the move of a slot begins. Also an empty slot knows what was removed.
     pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
-        self.push_known(slot, context(keyspace, slot), absent(keyspace, slot));
+        self.push(b"", |out| Update::Absent(slot, absent(keyspace, slot, &Context::default())).write(out));
+        self.push(b"", |out| Update::Context(slot, context(keyspace, slot)).write(out));
         let has_caught_up = keyspace.active().is_some_and(|active| active.caught_up.contains(slot));
         self.push(b"", |out| Update::CaughtUp(slot, slot, has_caught_up).write(out));
     }
@@ -117,8 +112,8 @@ pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
     keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
 }
 
-fn absent(keyspace: &Keyspace, slot: Slot) -> Absent {
-    keyspace.active().and_then(|active| active.absent(slot)).cloned().unwrap_or_default()
+fn absent(keyspace: &Keyspace, slot: Slot, since: &Context) -> Absent {
+    keyspace.active().and_then(|active| active.absent(slot)).map(|it| it.since(since)).unwrap_or_default()
 }
 
 /// Whether all these slots have [caught up](Update::CaughtUp).

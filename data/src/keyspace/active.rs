@@ -5,11 +5,17 @@
 
 use std::collections::VecDeque;
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
-use kv_crdt::{Absent, Clock, Context, Dot, Origin};
+use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
 use super::{EntryRef, ExpiryMode, Keyspace};
+
+/// The most bytes of tombstones, whatever the memory. A snapshot writes them in one step.
+const MOST_TOMBSTONES: usize = 16 * 1024 * 1024;
+
+/// From about so many tombstones the age of the oldest eighth is estimated.
+const SAMPLES: usize = 256;
 
 /// A set of databases. Each has as many as clients see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +45,9 @@ pub(crate) struct Active {
     slots: Vec<Known>,
     /// What these take on the heap.
     memory: usize,
+    /// How many tombstones they have, and the Unix time before which those were last forgotten.
+    tombstones: usize,
+    forgotten_ms: u64,
     /// See [`kv_crdt::Update::CaughtUp`].
     pub(crate) caught_up: SlotSet,
     pub(crate) clock: Clock,
@@ -65,9 +74,16 @@ impl Known {
     fn memory(&self) -> usize {
         let dots = |context: &Context| size_of_val(context.last_dots());
         let absent = |it: &Absent| {
-            size_of::<Absent>() + dots(&it.evicted) + dots(&it.removals) + size_of_val(&*it.recent)
+            size_of::<Absent>()
+                + dots(&it.evicted)
+                + dots(&it.forgotten)
+                + it.tombstones.capacity() * size_of::<Tombstone>()
         };
         dots(&self.context) + self.absent.as_deref().map_or(0, absent)
+    }
+
+    fn tombstones(&self) -> &[Tombstone] {
+        self.absent.as_deref().map_or(&[], |absent| &absent.tombstones)
     }
 }
 
@@ -88,11 +104,15 @@ impl Active {
         Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
     }
 
-    /// What a snapshot has of the slots that were ever written.
-    pub(crate) fn slots(&self) -> StoredSlots {
-        let written = (0..).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
-        let known = written.map(|(slot, it)| (slot, (it.context.clone(), it.absent.as_deref().cloned())));
-        (known.collect(), self.caught_up.ranges().iter().map(|range| (range.first, range.last)).collect())
+    /// Appends the [`StoredSlots`] of those that were ever written, without a copy of all tombstones in between.
+    pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
+        let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
+        out.reserve(self.memory);
+        written().count().write(out);
+        for (slot, known) in written() {
+            (slot, (known.context.clone(), known.absent.as_deref().cloned())).write(out);
+        }
+        Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last))).write(out);
     }
 
     pub(crate) fn set_caught_up(&mut self, first: Slot, last: Slot, are: bool) {
@@ -108,7 +128,9 @@ impl Active {
         }
         if let Some(known) = self.slots.get_mut(usize::from(slot)) {
             self.memory -= known.memory();
+            self.tombstones -= known.tombstones().len();
             change(known);
+            self.tombstones += known.tombstones().len();
             self.memory += known.memory();
         }
     }
@@ -118,24 +140,52 @@ impl Active {
     pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
         self.clock.observe(dot.time);
         let is_own = self.origin == Some(dot.origin);
-        self.change(slot, |known| {
-            if is_own {
-                known.context.add_own(dot)
-            } else {
-                known.context.add(dot)
-            }
-            if let Some((db, key)) = removed {
-                known.absent.get_or_insert_default().add_removal(dot, db, key);
-            }
-        });
+        self.change(slot, |known| if is_own { known.context.add_own(dot) } else { known.context.add(dot) });
+        if let Some((db, key)) = removed {
+            self.add_absent(slot, |absent| absent.add_tombstone(dot, db, key));
+        }
     }
 
-    pub(crate) fn add_evicted(&mut self, slot: Slot, atoms: &Context) {
-        self.change(slot, |known| known.absent.get_or_insert_default().evicted.join(atoms));
+    pub(crate) fn add_absent(&mut self, slot: Slot, add: impl FnOnce(&mut Absent)) {
+        self.change(slot, |known| add(known.absent.get_or_insert_default()));
+        self.limit_tombstones(MOST_TOMBSTONES);
     }
 
     pub(crate) fn set_absent(&mut self, slot: Slot, new: Absent) {
         self.change(slot, |known| known.absent = (new != Absent::default()).then(|| Box::new(new)));
+        self.limit_tombstones(MOST_TOMBSTONES);
+    }
+
+    pub(crate) fn tombstones_memory(&self) -> usize {
+        self.tombstones * size_of::<Tombstone>()
+    }
+
+    /// Forgets the tombstones from before a Unix time, unless that is the time of the last call.
+    pub(crate) fn expire_tombstones(&mut self, before_ms: u64) {
+        if std::mem::replace(&mut self.forgotten_ms, before_ms) != before_ms {
+            self.forget(|dot| dot.unix_ms() < before_ms);
+        }
+    }
+
+    /// If the tombstones take more than so many bytes, forgets the oldest of all slots, down to about 7/8 of that.
+    pub(crate) fn limit_tombstones(&mut self, most_bytes: usize) {
+        let most = most_bytes / size_of::<Tombstone>();
+        while self.tombstones > most {
+            let (all, step) =
+                (self.slots.iter().flat_map(Known::tombstones), self.tombstones.div_ceil(SAMPLES));
+            let mut samples: Vec<_> = all.step_by(step).map(|it| it.dot()).collect();
+            samples.sort_unstable();
+            let Some(&last) = samples.iter().rev().take((most - most / 8) / step + 1).next_back() else {
+                return;
+            };
+            self.forget(|dot| dot <= last);
+        }
+    }
+
+    fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
+        for slot in (0..SLOT_COUNT).take(self.slots.len()) {
+            self.change(slot, |known| known.absent.iter_mut().for_each(|absent| absent.forget(&is_old)));
+        }
     }
 
     /// Replaces a context. A slot may come back from another shard without writes of this node, which then needs a new origin.

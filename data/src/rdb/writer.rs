@@ -193,7 +193,9 @@ impl RdbWriter {
             .in_dialect(keyspace.dialect(), keyspace.has_expiring_fields());
         if let Some(active) = keyspace.active() {
             writer.out.bytes.push(opcode::CONTEXTS);
-            writer.out.plain_string(&(keyspace.databases(), active.slots()).encode());
+            let mut slots = keyspace.databases().encode();
+            active.write_slots(&mut slots);
+            writer.out.plain_string(&slots);
         }
         writer
     }

@@ -1,5 +1,7 @@
 //! Eviction stays at its site. The simulation has the random courses.
 
+use kv_data::active::{forget_tombstones, tombstones_memory};
+
 use crate::site::{Site, heal, pair};
 
 /// Two sites that have had the same keys of one slot, of which the first has evicted `{k}a`.
@@ -52,19 +54,57 @@ fn the_other_site_keeps_an_evicted_key_until_it_is_written() {
 }
 
 #[test]
-fn a_merge_drops_an_evicted_key_only_if_it_has_missed_more_removals_than_the_slot_knows_the_keys_of() {
-    let (kept, dropped) = ("*[old, $-1, old]", "*[$-1, $-1, old]");
-    for (by_copies, removals, expected) in [(false, 17, kept), (true, 16, kept), (true, 17, dropped)] {
-        let mut sites = evicted();
-        sites[0].run("DEL {k}b");
-        (1..removals).for_each(|_| _ = sites[0].run("SET {k}d v; DEL {k}d"));
-        let updates = sites[0].stream.len();
-        let mut next = sites[0].successor(updates);
-        next.restart();
-        sites[0] = next;
-        send(&mut sites, 1, by_copies);
-        assert_eq!(sites[1].run("MGET {k}a {k}b {k}c"), expected, "{removals} removals");
+fn a_merge_keeps_evicted_keys_and_no_dead_ones_after_a_long_gap() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[1].run("MSET {k}deleted old {k}replaced old {k}expiring old {k}evicted old");
+    heal(&mut sites, false);
+    sites[0].run("DEL {k}deleted; SET {k}replaced new; EXPIRE {k}expiring 1");
+    assert!(["{k}replaced", "{k}expiring", "{k}evicted"].iter().all(|key| sites[0].evict(key.as_bytes())));
+    for n in 0..500 {
+        sites[0].run(&format!("SET {{k}}{n} v; DEL {{k}}{n}; SET {{k}}new v"));
+        assert!(sites[0].evict(b"{k}new"));
     }
+    let updates = sites[0].stream.len();
+    sites[0] = sites[0].successor(updates);
+    sites[0].restart();
+    send(&mut sites, 1, true);
+    assert_eq!(sites[1].run("MGET {k}deleted {k}replaced {k}expiring {k}evicted"), "*[$-1, $-1, $-1, old]");
+}
+
+#[test]
+fn a_merge_drops_an_evicted_key_only_if_it_has_missed_a_tombstone_that_is_forgotten() {
+    let (kept, dropped) = ("*[old, $-1, old]", "*[$-1, $-1, old]");
+    for (age_ms, bytes, expected) in
+        [(150, usize::MAX, kept), (50, usize::MAX, dropped), (5000, 3200, kept), (5000, 800, dropped)]
+    {
+        let mut sites = evicted();
+        (0..1000).for_each(|n| _ = sites[0].run(&format!("SET {n} v; DEL {n}")));
+        send(&mut sites, 1, false);
+        sites[0].run("DEL {k}b");
+        (0..100).for_each(|n| _ = sites[0].run(&format!("SET {n} v; DEL {n}")));
+        forget_tombstones(&mut sites[0].keyspace, sites[0].now - age_ms, bytes);
+        assert!(tombstones_memory(&sites[0].keyspace) <= bytes.min(3200));
+        send(&mut sites, 1, true);
+        assert_eq!(sites[1].run("MGET {k}a {k}b {k}c"), expected, "{age_ms} ms, {bytes} bytes");
+    }
+}
+
+#[test]
+fn a_site_that_drops_a_value_in_doubt_still_tells_a_third_what_that_has_replaced() {
+    let mut sites = [0, 1, 2].map(|number| Site::new(number, number as u64));
+    sites[0].run("SET k dead");
+    heal(&mut sites, false);
+    let [first, second, third] = &mut sites;
+    third.now += 1000;
+    first.run("SET k new");
+    second.receive(&first.stream);
+    assert!(first.evict(b"k"));
+    third.run("SET {k}other v; DEL {k}other");
+    first.receive(&third.stream);
+    forget_tombstones(&mut first.keyspace, 0, 0);
+    second.merge(first, first.slots());
+    third.merge(second, second.slots());
+    assert_eq!(third.run("GET k"), "$-1");
 }
 
 #[test]

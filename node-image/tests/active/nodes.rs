@@ -284,6 +284,21 @@ fn a_full_site_evicts_for_itself_and_its_replica() {
 }
 
 #[test]
+fn tombstones_take_a_part_of_maxmemory_at_master_and_replica() {
+    let eu = site("eu", &["--maxmemory", "8mb", "--repl-backlog-size", "1mb"], 1);
+    let churn = "for n = 1, 1000 do redis.call('SET', KEYS[1], 'v') redis.call('DEL', KEYS[1]) end";
+    for n in 0..17 {
+        let () = eu.master().run(&["EVAL", churn, "1", &n.to_string()]).unwrap();
+    }
+    let end = Master(eu.master(), 0).state().status.head.end;
+    for node in &eu.nodes {
+        let number = |field| node.info(field).parse::<u64>().unwrap();
+        until("it has all", || number("master_repl_offset") >= end);
+        until("the oldest go", || (128 << 10..=256 << 10).contains(&number("kv_site_tombstones_bytes")));
+    }
+}
+
+#[test]
 fn a_value_that_may_have_lost_against_an_evicted_one_is_evicted() {
     let (eu, us) = (site("eu", &["--maxmemory-policy", "allkeys-lru"], 0), site("us", &[], 0));
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));

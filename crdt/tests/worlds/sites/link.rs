@@ -153,13 +153,17 @@ impl<M: Master> World<M> {
         if let Some((copy, writes)) = self.links[at].copy.take() {
             let copy = SlotCopy::decode(&copy).expect("a copy");
             let (slot, owner) = (copy.slot, self.owner(site, copy.slot));
+            let before = self.has(site, owner, slot);
             let (now, own) = (self.now(site, owner), &mut self.sites[site].shards[owner]);
+            let context = own.master.context(slot);
             let (updates, has) = (own.master.merge(&copy), own.has[usize::from(slot)] | writes);
             updates.iter().for_each(|(key, update)| own.master.apply(*key, update, now));
             if !updates.is_empty() {
                 self.tell(format_args!("site {site} merges {writes:#x} in slot {slot} from site {peer}"));
                 self.count(Event::Merge);
                 self.gain(site, Entry { slot, updates: Some(updates.into()), write: 0, has });
+                let was_missed = |dot| copy.context.covers(dot) && !context.covers(dot);
+                self.oracles[usize::from(slot)].check_merge(before, self.has(site, owner, slot), was_missed);
             }
             return true;
         }

@@ -68,7 +68,7 @@ pub trait Master {
     fn evict(&mut self, key: Key) -> Updates;
     /// Removes the keys that have expired, and removes or evicts times to live that have no key.
     fn expire(&mut self, now: u64) -> Updates;
-    /// Removes the [spent](kv_crdt::Register::spent_resets) records of removals.
+    /// Removes the [spent](kv_crdt::Register::spent_resets) records of removals, and the tombstones from before that time.
     fn forget(&mut self, now: u64, before_ms: u64) -> Updates;
     fn admit(&self, key: Key, update: &[u8]) -> Admission;
     fn apply(&mut self, key: Key, update: &[u8], now: u64);

@@ -67,6 +67,10 @@ pub struct Oracle {
     beyond_bound: Writes,
     /// What any site has evicted.
     evicted: Writes,
+    /// The writes that only removed records of removed increments.
+    sweeps: Vec<(Key, Dot)>,
+    /// The writes whose tombstones some site may have forgotten.
+    forgotten: Vec<Dot>,
 }
 
 impl Oracle {
@@ -259,6 +263,31 @@ impl Oracle {
     pub fn pass_bound(&mut self, has: Writes, key: Key, before_ms: u64) {
         let old = self.all(has & self.of_key[key]).filter(|write| write.dot.unix_ms() < before_ms);
         self.beyond_bound |= old.fold(0, |ended, write| ended | write.ends);
+    }
+
+    /// Takes note of a write that no client has made.
+    pub fn sweep(&mut self, key: Key, dot: Dot) {
+        self.sweeps.push((key, dot));
+    }
+
+    fn dots(&self) -> impl Iterator<Item = (Key, Dot)> {
+        self.writes.iter().map(|write| (write.key, write.dot)).chain(self.sweeps.iter().copied())
+    }
+
+    /// A site has forgotten its tombstones from before this time.
+    pub fn forget_tombstones(&mut self, before_ms: u64) {
+        let is_forgotten = |dot: &Dot| dot.unix_ms() < before_ms || self.forgotten.contains(dot);
+        self.forgotten = self.dots().map(|(_, dot)| dot).filter(is_forgotten).collect();
+    }
+
+    /// Fails if a merge has taken a write from a site that another one had only evicted. It may if the site had missed a later write that
+    /// is of the same key, or beyond the bound.
+    pub fn check_merge(&self, before: Has, after: Has, was_missed: impl Fn(Dot) -> bool) {
+        for lost in self.all(after.evicted & before.all & !before.evicted) {
+            let mut later = self.dots().filter(|(_, dot)| *dot > lost.dot && was_missed(*dot));
+            let is_in_doubt = later.any(|(key, dot)| key == lost.key || self.forgotten.contains(&dot));
+            assert!(is_in_doubt, "an eviction spreads by a merge\n{lost:?}");
+        }
     }
 
     /// Fails unless a site with these writes shows what it should.

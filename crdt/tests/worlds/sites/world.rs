@@ -139,7 +139,7 @@ impl<M: Master> World<M> {
             .concat(),
             faults: some(&mut random, &[0, 0, 1, 1, 2, 2, 3, 4, 5]),
             most_skew: [0, 20, HOUR, HOUR, 2 * BOUND][random.usize(..5)].cast_signed(),
-            passes_bound: random.u8(..5) == 0,
+            passes_bound: random.u8(..if evicts { 2 } else { 5 }) == 0,
             evicts,
         };
         let mut world = Self {
@@ -335,11 +335,12 @@ impl<M: Master> World<M> {
             }
             self.latest = self.latest.max(now);
             self.count(Event::Forgetting);
-            self.record(
-                site,
-                shard,
-                Entry { slot, updates: Some(vec![(key, update)].into()), write: 0, has },
-            );
+            let updates = vec![(key, update)];
+            self.oracles[usize::from(slot)].sweep(key, last_dot(&updates));
+            self.record(site, shard, Entry { slot, updates: Some(updates.into()), write: 0, has });
+        }
+        if self.mix.evicts {
+            self.oracles.iter_mut().for_each(|oracle| oracle.forget_tombstones(before_ms));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::notice;
 use crate::resp::{Protocol, Reply};
 use crate::server::{Cause, Server};
 
-/// For how many milliseconds expired keys and records of removals wait for a site that is away.
+/// For how many milliseconds expired keys, tombstones and records of removals wait for a site that is away.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 
 /// The same for expired keys while memory is short. A site that is in sync lags by less.
@@ -24,6 +24,10 @@ const SHORT_WAIT_MS: u64 = 5000;
 /// Records of removals take this fraction of `maxmemory` at most, or without it so many bytes.
 const PART_FOR_RESETS: u64 = 16;
 const MOST_RESETS: u64 = 64 * 1024 * 1024;
+
+/// Tombstones take this fraction of `maxmemory` at most. Their age is checked once in so many milliseconds.
+const PART_FOR_TOMBSTONES: u64 = 32;
+const TOMBSTONES_PERIOD_MS: u64 = 10 * 60 * 1000;
 
 /// About how many keys or elements one step of a sweep visits.
 const SWEEP: usize = 100;
@@ -220,6 +224,12 @@ impl Server {
         }
         self.mark_caught_up();
         let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
+        let room = self.memory_limit().and_then(|limit| usize::try_from(limit / PART_FOR_TOMBSTONES).ok());
+        active::forget_tombstones(
+            &mut self.keyspace,
+            oldest - oldest % TOMBSTONES_PERIOD_MS,
+            room.unwrap_or(usize::MAX),
+        );
         let most = self.memory_limit().map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
         let began = Instant::now();
         loop {
