@@ -24,6 +24,10 @@ impl<T> Samples<T> {
         self.0.push(sample);
     }
 
+    pub(super) fn newest(&self) -> Option<&T> {
+        self.0.last()
+    }
+
     /// Takes out the newest that is reached, and all before it.
     pub(super) fn take(&mut self, is_reached: impl Fn(&T) -> bool) -> Option<T> {
         let newest = self.0.iter().rposition(is_reached)?;

@@ -28,8 +28,9 @@ use crate::state::lock;
 /// The least and the most of the pause after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// A new run reads at least so much of the stream again. A failover here may have lost it.
+/// A new run reads at least so much of the stream again, by time or else by bytes. A failover here may have lost it.
 const TRAIL: Duration = Duration::from_secs(2);
+const TRAIL_BYTES: u64 = 4 << 20;
 
 /// How often the contexts are compared within a run.
 const COMPARING: Duration = Duration::from_secs(60);
@@ -45,8 +46,9 @@ pub(super) struct Follower {
     pub aside: Aside,
     /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
     position: Option<(String, u64, u64)>,
-    /// When the next offset to keep was noted, and that offset. It outlasts a run, since runs are short while slots move.
-    trail: Option<(Instant, u64)>,
+    /// The next offsets to keep, and when each was applied. Small steps let the source reuse the memory of its backlog. They outlast a run,
+    /// since runs are short while slots move.
+    trail: Samples<(Instant, u64)>,
     rest: Duration,
 }
 
@@ -78,7 +80,7 @@ pub(super) async fn keep(source: Arc<Source>, shard: u16) {
         own,
         aside: Aside::default(),
         position: None,
-        trail: None,
+        trail: Samples::default(),
         rest: RETRY.0,
     };
     loop {
@@ -124,7 +126,9 @@ impl Follower {
             .map_or(head.end, |(_, offset)| offset);
         let was_kept =
             self.position.as_ref().is_some_and(|(replid, kept, _)| (replid, *kept) == (&head.replid, offset));
-        self.trail.take_if(|_| !was_kept);
+        if !was_kept {
+            self.trail = Samples::default();
+        }
         self.position = Some((head.replid.clone(), offset, offset));
         let behind = vec![SlotSet::default(); own.len()];
         Ok(Some(Run {
@@ -171,13 +175,17 @@ impl Follower {
                 self.position = Some((replid.clone(), kept, applied));
                 samples.push((state.status.head.end, Reached { asked, now_ms: state.status.now_ms }));
             }
-            if let Some((_, offset)) =
-                self.trail.take_if(|(at, offset)| at.elapsed() >= TRAIL && *offset <= applied)
-            {
+            if let Some((_, offset)) = self.trail.take(|(at, offset)| {
+                applied
+                    .checked_sub(*offset)
+                    .is_some_and(|bytes| bytes >= TRAIL_BYTES || at.elapsed() >= TRAIL)
+            }) {
                 kept = offset;
                 self.position = Some((replid.clone(), kept, applied));
             }
-            self.trail.get_or_insert_with(|| (Instant::now(), applied));
+            if self.trail.newest().is_none_or(|(_, offset)| *offset < applied) {
+                self.trail.push((Instant::now(), applied));
+            }
 
             let again = compared.filter(|at| at.elapsed() >= COMPARING).map(|_| 0);
             if let Some(first) = next_context.or(again).filter(|_| contexts.is_none()) {
