@@ -7,7 +7,7 @@ use smallvec::{Array, SmallVec};
 
 use crate::{
     Absent, Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place,
-    Register, Reset, Route, SlotCopy, Span, Tombstone, Update,
+    Register, Reset, Route, SlotCopy, Span, Tombstone, Update, string,
 };
 
 /// No clock reaches this hybrid time. A later one would leave a clock no room to go on.
@@ -320,6 +320,7 @@ impl<'a> Wire<'a> for Content<'a> {
 }
 
 const DELTA: u8 = b'd';
+pub(crate) const STRING: u8 = b's';
 const CONTEXT: u8 = b'c';
 const ABSENT: u8 = b'a';
 const MORE_ABSENT: u8 = b'm';
@@ -369,6 +370,7 @@ impl<'a> Wire<'a> for Update<'a> {
     fn read(from: &mut Reader<'a>) -> Result<Self, Malformed> {
         match from.array()? {
             [DELTA] => from.read().map(Self::Delta),
+            [STRING] => string::read(from).map(Self::Delta),
             [CONTEXT] => Ok(Self::Context(from.read()?, from.read()?)),
             [ABSENT] => Ok(Self::Absent(from.read()?, from.read()?)),
             [MORE_ABSENT] => Ok(Self::MoreAbsent(from.read()?, from.read()?)),
@@ -392,6 +394,7 @@ impl Update<'_> {
         let mut from = Reader(bytes);
         let ([tag], slot) = (from.array().ok()?, from.read().ok()?);
         let origin = match tag {
+            STRING => Some(string::read_dots(&mut from).ok()?.0.last.origin),
             DELTA => Some(from.read::<Option<Span>>().ok()??.last.origin),
             ABSENT | MORE_ABSENT | EVICTION | CAUGHT_UP => return None,
             _ => None,

@@ -133,14 +133,17 @@ impl Context {
     }
 
     /// What another site must have to apply the own write that ends with this dot, which is yet to be added.
-    #[inline]
+    #[inline(always)]
     #[must_use]
     pub fn span(&self, last: Dot) -> Span {
         let after = self.time_of(last.origin);
         // The origin's previous write has named the rest.
         let from = if after == 0 { 0 } else { self.new_from };
-        let needs = self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from);
-        Span { after, last, needs: needs.copied().collect() }
+        let mut span = Span { after, last, needs: Self::default() };
+        for dot in self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from) {
+            span.needs.last.push(*dot);
+        }
+        span
     }
 
     /// Adds all dots of another context.
@@ -149,6 +152,7 @@ impl Context {
     }
 
     /// The last dot of each origin, in the order of the origins.
+    #[inline]
     #[must_use]
     pub fn last_dots(&self) -> &[Dot] {
         &self.last
@@ -161,6 +165,7 @@ impl Context {
     }
 
     /// Whether it has no dot.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.last.is_empty()

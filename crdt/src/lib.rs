@@ -19,6 +19,7 @@ mod eviction;
 mod number;
 pub mod protocol;
 mod register;
+mod string;
 
 pub use codec::{Malformed, Reader, Wire};
 pub use copy::{Missing, SlotCopy};
@@ -27,3 +28,4 @@ pub use dot::{Clock, Context, Dot, Origin};
 pub use eviction::{Absent, Merge, Tombstone, is_evictable};
 pub use number::Amount;
 pub use register::{Atom, Content, Count, Register, Reset, Shown, expiry};
+pub use string::StringWrite;

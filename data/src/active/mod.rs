@@ -78,6 +78,7 @@ impl Updates {
     }
 
     /// The key and the bytes of each.
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let part = |range: &Range<usize>| self.bytes.get(range.clone()).unwrap_or_default();
         self.ranges.iter().map(move |(key, update)| (part(key), part(update)))
@@ -96,6 +97,7 @@ impl Updates {
     }
 
     /// Removes all. The memory is kept unless it is much.
+    #[inline]
     pub fn clear(&mut self) {
         const KEPT: usize = 64 * 1024;
         if self.bytes.capacity() > KEPT {

@@ -76,7 +76,7 @@ impl Dots {
 }
 
 /// Lets a delta remove the atoms of its key that this site has evicted.
-fn clear_evicted(keyspace: &Keyspace, delta: &mut Delta<'_>) {
+pub(super) fn clear_evicted(keyspace: &Keyspace, delta: &mut Delta<'_>) {
     if let Some(evicted) = evicted(keyspace, delta.slot) {
         delta.clear.get_or_insert_default().seen.join(evicted);
     }
@@ -199,6 +199,18 @@ impl Site {
         {
             return outcome;
         }
+        self.write_keys(ctx, (keys, details, merge), handler, args)
+    }
+
+    /// The long way of [`Site::write`].
+    #[inline(never)] // its large frame would burden the short one
+    fn write_keys(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        (keys, details, merge): (KeySpec, &Details, Merge),
+        handler: DataHandler,
+        args: Args<'_>,
+    ) -> CommandResult {
         self.check(details, args)?;
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());

@@ -9,7 +9,7 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
-use super::{EntryRef, ExpiryMode, Keyspace};
+use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of, prefetch};
 
 /// The most bytes of tombstones, whatever the memory. A snapshot writes them in one step.
 const MOST_TOMBSTONES: usize = 16 * 1024 * 1024;
@@ -37,6 +37,19 @@ impl Layer {
 
 /// What a snapshot has of the slots besides their keys: what each knows, and the ranges of those that have caught up.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
+
+/// What the short way of a write reads of an entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StringEntry<'a> {
+    pub(super) key: &'a [u8],
+    pub(crate) bytes: &'a [u8],
+    pub(crate) expire_at: u64,
+    pub(crate) dot: Option<Dot>,
+}
+
+/// Where an entry was found. It may have moved since.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position(Address, Place);
 
 /// The state of an active-active keyspace. It is dropped with the data, so that no context and no origin outlives its atoms.
 #[derive(Debug, Default)]
@@ -88,6 +101,11 @@ impl Known {
 }
 
 impl Active {
+    /// Loads what a write to a slot needs into the processor's caches.
+    pub(super) fn warm(&self, slot: Slot) {
+        self.slots.get(usize::from(slot)).into_iter().for_each(prefetch::whole);
+    }
+
     #[inline]
     pub(crate) fn context(&self, slot: Slot) -> Option<&Context> {
         Some(&self.slots.get(usize::from(slot))?.context)
@@ -122,10 +140,14 @@ impl Active {
     }
 
     #[inline]
-    fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Known)) {
+    fn extend_to(&mut self, slot: Slot) {
         if self.slots.len() <= usize::from(slot) {
             self.slots.resize((usize::from(slot) + 1).next_power_of_two(), Known::default());
         }
+    }
+
+    fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Known)) {
+        self.extend_to(slot);
         if let Some(known) = self.slots.get_mut(usize::from(slot)) {
             self.memory -= known.memory();
             self.tombstones -= known.tombstones().len();
@@ -140,7 +162,16 @@ impl Active {
     pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
         self.clock.observe(dot.time);
         let is_own = self.origin == Some(dot.origin);
-        self.change(slot, |known| if is_own { known.context.add_own(dot) } else { known.context.add(dot) });
+        self.extend_to(slot);
+        if let Some(Known { context, .. }) = self.slots.get_mut(usize::from(slot)) {
+            self.memory -= size_of_val(context.last_dots());
+            if is_own {
+                context.add_own(dot)
+            } else {
+                context.add(dot)
+            }
+            self.memory += size_of_val(context.last_dots());
+        }
         if let Some((db, key)) = removed {
             self.add_absent(slot, |absent| absent.add_tombstone(dot, db, key));
         }
@@ -266,20 +297,44 @@ impl Keyspace {
         }
     }
 
-    /// Gives the entry of a key the dot that `make` returns for it and its slot. Returns false if there is no entry.
+    /// Where the entry of a key is, also if it has expired.
+    #[inline(always)]
+    pub(crate) fn position(&self, db: usize, key: &[u8]) -> Option<Position> {
+        let (noted, db) = (self.memo.recall(db, key), self.db(db)?);
+        let address = address_of(noted, db, key);
+        Some(Position(address, db.place(address, key)?.0))
+    }
+
+    /// The entry that is at a position now, if it is a string.
+    #[inline(always)]
+    pub(crate) fn string_at(&self, db: usize, Position(address, place): Position) -> Option<StringEntry<'_>> {
+        self.db(db)?.slot(address.slot)?.pages().get(place.page)?.string_entry(place.index)
+    }
+
+    /// Gives the string of a key the dot that `make` returns for it and its slot. Returns false if there is none. One that is still at
+    /// its `former` position needs no search.
     #[inline]
     pub(crate) fn stamp(
         &mut self,
         db: usize,
         key: &[u8],
-        make: impl FnOnce(&mut Active, Slot, EntryRef<'_>) -> Dot,
+        former: Option<Position>,
+        make: impl FnOnce(&mut Active, Slot, StringEntry<'_>) -> Dot,
     ) -> bool {
         let Some(mut active) = self.active.take() else { return false };
-        let found =
-            self.locate(db, key).map(|(at, place, entry)| (at, place, make(&mut active, at.slot, entry)));
+        let found = if let Some(at) = former
+            && let Some(entry) = self.string_at(db, at)
+            && entry.key == key
+        {
+            Some((at, entry))
+        } else {
+            self.position(db, key).and_then(|at| Some((at, self.string_at(db, at)?)))
+        };
+        let found = found.map(|(at, entry)| (at, make(&mut active, at.0.slot, entry)));
         self.active = Some(active);
-        if let Some((address, place, dot)) = found
-            && let Some((db, seen)) = self.writable(db)
+        if let Some((Position(address, place), dot)) = found
+            && let Some((db, mut seen)) = self.writable(db)
+            && !db.replace_dot(seen.again(), address.slot, place, dot)
         {
             db.set_dot(seen, address, place, key, Some(dot));
         }

@@ -322,6 +322,24 @@ impl Db {
         self.change(seen, address.slot, |table, watch| table.set_expire(watch, place, key, expire_at))?
     }
 
+    /// See [`Page::replace_dot`].
+    #[inline]
+    pub(super) fn replace_dot(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        place: Place,
+        dot: kv_crdt::Dot,
+    ) -> bool {
+        let Seen { db, version, observer } = seen;
+        let group = self.groups.get_mut(usize::from(slot) / GROUP).and_then(Option::as_mut);
+        let page = group.and_then(|group| group.get_mut(usize::from(slot) % GROUP)?.page_mut(place.page));
+        page.is_some_and(|page| {
+            Watch { db, slot, version, observer, hasher: &self.hasher }.before(page);
+            page.replace_dot(place.index, dot)
+        })
+    }
+
     /// See [`Page::set_dot`].
     pub(super) fn set_dot(
         &mut self,

@@ -42,7 +42,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
 pub use access::{Tracking, Usage};
-pub(crate) use active::{Active, Layer, StoredSlots};
+pub(crate) use active::{Active, Layer, Position, StoredSlots};
 pub use changes::Changes;
 pub use compaction::Compaction;
 use db::{Address, Db, Seen};

@@ -42,6 +42,9 @@ impl Keyspace {
     /// methods of the tables would not be inlined.
     fn warm_noted(&self, db: usize) {
         let Some(db) = self.db(db) else { return };
+        if let Some(active) = self.active() {
+            self.memo.addresses().for_each(|address| active.warm(address.slot));
+        }
         let mut last = None;
         let addresses = self.memo.addresses().filter(|address| last.replace(*address) != Some(*address));
         entries(addresses.filter_map(|address| db.pages(address)));

@@ -1,7 +1,10 @@
 //! `SITESYNC` for the link of the other site, and `KV SITE` for that of this one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
 
+use std::cell::RefCell;
+
 use kv_core::id::ClusterUid;
 use kv_data::active::conflicts;
+use zstd::bulk::Compressor;
 
 use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
@@ -12,14 +15,23 @@ use crate::server::{ClientKey, Server, ServerHandler};
 /// The level of zstd. It runs on the data thread.
 const LEVEL: i32 = 1;
 
+/// The level for the stream of an active-active site, which is compressed once for each peer. It takes half the time.
+const UPDATES_LEVEL: i32 = -4;
+
 kv_data::commands! { ServerHandler, Server;
     "sitesync" -2 [ADMIN STALE NO_MULTI PLAIN] => sitesync, keys: None, acl: [], proxy: Refuse(OneNode),
         summary: "An internal command by which the other site reads this one.", usage: "", since: "7.2.0",
         complexity: "O(N) for N bytes, at most 256 kB at a time.";
 }
 
-fn compressed(bytes: &[u8]) -> Result<Vec<u8>, CommandError> {
-    zstd::bulk::compress(bytes, LEVEL).map_err(|error| CommandError::text(format!("ERR {error}")))
+fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
+    thread_local! {
+        /// A new one for each answer would have to get its tables from the kernel.
+        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+    }
+    COMPRESSOR
+        .with_borrow_mut(|it| it.set_compression_level(level).and_then(|()| it.compress(bytes)))
+        .map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
 /// Replies with a message and with compressed bytes.
@@ -28,8 +40,9 @@ fn reply_with_bytes(
     key: ClientKey,
     message: &impl serde::Serialize,
     bytes: &[u8],
+    level: i32,
 ) -> CommandResult {
-    let (message, bytes) = (json(message)?, compressed(bytes)?);
+    let (message, bytes) = (json(message)?, compressed(bytes, level)?);
     let mut reply = server.reply(key);
     reply.array(2);
     reply.bulk(&message);
@@ -69,15 +82,15 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         (b"updates", 8) => {
             let from = (args.text(5)?, unsigned(args, 6)?);
             let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;
-            return reply_with_bytes(server, key, &state, &bytes);
+            return reply_with_bytes(server, key, &state, &bytes, UPDATES_LEVEL);
         }
         (b"contexts", 6) => {
             let (state, next, bytes) = server.contexts_for(args.text(4)?, unsigned(args, 5)?)?;
-            return reply_with_bytes(server, key, &(state, next), &bytes);
+            return reply_with_bytes(server, key, &(state, next), &bytes, LEVEL);
         }
         (b"copy", 6) => {
             let (slots, bytes) = server.copies_for(args.text(4)?, args.at(5))?;
-            return reply_with_bytes(server, key, &slots, &bytes);
+            return reply_with_bytes(server, key, &slots, &bytes, LEVEL);
         }
         (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,
         (b"masters", 2) => {
@@ -88,12 +101,12 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         (b"read", 7) => {
             let (status, bytes) =
                 server.read_for_site(args.text(4)?, unsigned(args, 5)?, unsigned(args, 6)?)?;
-            return reply_with_bytes(server, key, &status, &bytes);
+            return reply_with_bytes(server, key, &status, &bytes, LEVEL);
         }
         (b"snapshot", 5) => json(&server.snapshot_for_site(parse(args.at(4), "slots")?)?)?,
         (b"next", 5) => {
             let (is_last, bytes) = server.take_reader_snapshot(args.text(4)?)?;
-            let bytes = compressed(&bytes)?;
+            let bytes = compressed(&bytes, LEVEL)?;
             let mut reply = server.reply(key);
             reply.array(2);
             reply.integer(is_last.into());

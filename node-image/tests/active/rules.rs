@@ -31,6 +31,8 @@ fn writes_that_did_not_know_of_each_other() {
         (NONE, "SET k a", "SET k b", "GET k", "b"),
         ("SET k old", "SET k new", "DEL k", "GET k", "new"),
         ("SET k old", "DEL k", NONE, "EXISTS k", ":0"),
+        ("MSET {k}1 a {k}2 b k old", "SET k new PXAT 1", NONE, "MGET k {k}2", "*[$-1, b]"),
+        ("MSET k old {k}1 a {k}2 b", "SET k new PXAT 1", NONE, "MGET k {k}2", "*[$-1, b]"),
         (NONE, "SET k a", "SET k b; DEL k", "GET k", "a"),
         ("SET k x", "APPEND k a", "APPEND k b", "GET k", "xb"),
         ("SETRANGE k 2000 x", "APPEND k a", "APPEND k b", "GETRANGE k 2000 -1", "xb"),

@@ -4,6 +4,7 @@
 use kv_crdt::Dot;
 
 use super::{Full, GROUP, LANES, NewValue, Page};
+use crate::keyspace::active::StringEntry;
 use crate::keyspace::entry::{Head, Meta, STRING_MAX};
 
 impl Page {
@@ -94,6 +95,29 @@ impl Page {
             self.write_dot(offset, &dot.to_bytes());
         }
         Ok(())
+    }
+
+    /// The entry at any index, if there is one, and it is a string. For one in the page this is faster than [`Page::entry`].
+    #[inline(always)]
+    pub(in crate::keyspace) fn string_entry(&self, index: usize) -> Option<StringEntry<'_>> {
+        let tail = self.tail(index).filter(|_| index < self.len())?;
+        let head = Head::read(tail)?;
+        let (key, bytes) = match head.is_string() {
+            true => tail.get(head.len()..head.entry_len())?.split_at_checked(head.key_len())?,
+            false => self.entry(index).and_then(|entry| Some((entry.key, entry.value.string()?)))?,
+        };
+        let dot = head.dot(tail).map(|bytes| Dot::from_bytes(*bytes));
+        Some(StringEntry { key, bytes, expire_at: head.meta.expire_at, dot })
+    }
+
+    /// Like [`Page::set_dot`], if nothing moves: the entry has a dot. Otherwise it returns false, and changes nothing.
+    #[inline]
+    pub(in crate::keyspace) fn replace_dot(&mut self, index: usize, dot: Dot) -> bool {
+        let is_dotted =
+            |at: &usize| self.bytes.get(*at..).and_then(Head::read).is_some_and(|it| it.is_dotted());
+        let Some(offset) = self.offset(index).filter(is_dotted) else { return false };
+        self.write_dot(offset, &dot.to_bytes());
+        true
     }
 
     /// Gives an entry another head for the same key and value.

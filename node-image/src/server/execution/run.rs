@@ -1,6 +1,6 @@
 //! Runs the handler of a command on data. Every such command passes here, whoever sent it.
 
-use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait, table};
+use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait};
 use crate::resp::{Protocol, Reply};
 use crate::server::{Cause, ClientKey, Server};
 
@@ -62,7 +62,7 @@ impl Server {
             settings: &settings,
         };
         let mut result = if is_merged && spec.flags.contains(Flags::WRITE) {
-            self.replication.sites.writer.write(ctx, (spec.keys, table::details(spec)), handler, args)
+            self.replication.sites.write(ctx, spec, handler, args)
         } else {
             handler(ctx, args)
         };

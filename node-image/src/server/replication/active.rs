@@ -7,9 +7,10 @@ use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE}
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::{COMMAND, Heard};
 use kv_data::active::{self, Site, Updates};
+use kv_data::command::row::Details;
 
 use super::reader::{Purpose, Wanted};
-use crate::command::{Args, CommandResult, CommandSpec, Ctx, table};
+use crate::command::{Args, CommandResult, CommandSpec, Ctx, DataHandler, table};
 use crate::keyspace::ExpirySearch;
 use crate::notice;
 use crate::resp::{Protocol, Reply};
@@ -47,9 +48,24 @@ pub(in crate::server) struct Sites {
     /// The last request of each peer for the stream.
     pub(super) readers: BTreeMap<String, Wanted>,
     pub(super) merged_slots: u64,
+    /// The last command that wrote, which saves most look-ups of its row.
+    last: Option<(&'static CommandSpec, &'static Details)>,
 }
 
 impl Sites {
+    /// Runs a client's write: see [`Site::write`].
+    pub(in crate::server) fn write(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        spec: &'static CommandSpec,
+        handler: DataHandler,
+        args: Args<'_>,
+    ) -> CommandResult {
+        self.last.take_if(|(last, _)| !std::ptr::eq(*last, spec));
+        let (_, details) = *self.last.get_or_insert_with(|| (spec, table::details(spec)));
+        self.writer.write(ctx, (spec.keys, details), handler, args)
+    }
+
     /// Up to when this site has the writes of all others; 0 if that is not known.
     pub(super) fn heard_ms(&self, now: u64) -> u64 {
         let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
@@ -142,20 +158,23 @@ impl Server {
 
     /// Adds what this master has written to the stream.
     pub(in crate::server) fn replicate_written(&mut self, cause: Cause) {
-        let mut written = std::mem::take(&mut self.replication.sites.writer.written);
+        if self.replication.sites.writer.written.is_empty() {
+            return;
+        }
+        let written = std::mem::take(&mut self.replication.sites.writer.written);
         let replicate = |server: &mut Self| {
-            written
-                .iter()
-                .for_each(|(key, update)| server.replicate(cause, 0, &[COMMAND.as_bytes(), key, update]));
+            for (key, update) in written.iter() {
+                server.replicate(cause, 0, &[COMMAND.as_bytes(), key, update]);
+            }
         };
         if written.len() > 1 {
             self.atomically(replicate)
         } else {
             replicate(self)
         }
-        self.stats.dirty += u64::from(!written.is_empty() && self.execution.effects().dirty() == 0);
-        written.clear();
+        self.stats.dirty += u64::from(self.execution.effects().dirty() == 0);
         self.replication.sites.writer.written = written;
+        self.replication.sites.writer.written.clear();
     }
 
     /// Applies an update, and adds it to the stream.

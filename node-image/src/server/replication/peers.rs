@@ -21,6 +21,9 @@ const COPY_TIME: Duration = Duration::from_millis(2);
 /// A longer copy is the only one in its answer. So the link knows which slot it is that does not arrive.
 const LONG_COPY: usize = 16 * COPY_BYTES;
 
+/// The keys of so many updates are loaded into the processor's caches together. They are taken to be of the first database.
+const WARMED: usize = 32;
+
 /// What the link of another site asks for.
 impl Server {
     /// `STATE`, for all links.
@@ -161,8 +164,13 @@ impl Server {
         }
         let (mut behind, mut outcome) = (growing.clone(), Ok(()));
         self.atomically(|server| {
-            let mut taken = pairs.iter().zip(slots).filter(|(_, slot)| !growing.contains(*slot));
-            outcome = taken.try_for_each(|([key, update], slot)| {
+            outcome = pairs.iter().zip(slots).enumerate().try_for_each(|(at, ([key, update], slot))| {
+                if at % WARMED == 0 {
+                    server.keyspace.warm(0, pairs.iter().skip(at).take(WARMED).map(|[key, _]| *key));
+                }
+                if growing.contains(slot) {
+                    return Ok(());
+                }
                 let is_behind = match active::admit(&server.keyspace, key, update)? {
                     Admission::Known => false,
                     Admission::Behind => true,
@@ -179,6 +187,7 @@ impl Server {
                 Ok(())
             });
         });
+        self.keyspace.forget();
         outcome.map(|()| behind)
     }
 
