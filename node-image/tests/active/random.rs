@@ -148,6 +148,12 @@ fn move_slots(site: &mut Site, commands: &mut Commands) {
     *site = target;
 }
 
+/// The first place in the stream from `at` on that is not within a merge, which is a transaction.
+fn end_of_merge(site: &Site, at: usize) -> usize {
+    let is_write = |update| kv_crdt::Update::route(update).is_some_and(|route| route.origin.is_some());
+    at + site.stream[at..].iter().take_while(|(_, update)| !is_write(update)).count()
+}
+
 #[test]
 fn sites_become_equal_whatever_they_write_lose_and_miss() {
     for seed in seeds(40) {
@@ -157,6 +163,8 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
         sites.iter_mut().for_each(|site| site.now += random.choice([0, 0, 20, 3_600_000]).unwrap());
         // How far each site has read each stream. It is not corrected after a failover.
         let mut read = vec![vec![0; count]; count];
+        // Where the last move ends in each stream. No failover keeps only a part of it.
+        let mut moved = vec![0; count];
         for _ in 0..1200 {
             sites.iter_mut().for_each(|site| site.now += 1);
             let to = random.usize(..count);
@@ -171,10 +179,16 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
                 }
                 40..44 => site.merge(peer, peer.slots().into_iter().filter(|_| random.bool())),
                 44..47 => read[to][from] = random.usize(..=peer.stream.len()),
-                47..49 => *site = site.successor(site.stream.len().saturating_sub(random.usize(..40))),
+                47..49 => {
+                    let kept = site.stream.len().saturating_sub(random.usize(..40));
+                    *site = site.successor(end_of_merge(site, kept.max(moved[to])));
+                }
                 49..51 => site.restart(),
                 51..56 => site.tidy(site.now.saturating_sub(random.u64(..200))),
-                56 => move_slots(site, &mut commands),
+                56 => {
+                    move_slots(site, &mut commands);
+                    moved[to] = site.stream.len();
+                }
                 // For a moment two sites may take themselves for the primary.
                 57..60 => site.writer.primary = site.writer.primary.take().xor(Some("other".to_owned())),
                 _ => {
