@@ -138,6 +138,14 @@ impl<R: BufRead> Source<R> {
     /// Reads a string into `out`, which is cleared first.
     pub fn string(&mut self, out: &mut Vec<u8>) -> Result<(), RdbError> {
         out.clear();
+        // Most strings are short, and have arrived whole.
+        if let [len @ ..0x40, rest @ ..] = self.ready()?
+            && let Some(text) = rest.get(..usize::from(*len))
+        {
+            out.extend_from_slice(text);
+            self.taken += 1 + out.len();
+            return Ok(());
+        }
         let number = match self.length_or_encoding()? {
             Length::Plain(length) => return self.append(length, out),
             Length::Encoded(0) => i8::from_le_bytes(self.array()?).into(),

@@ -9,7 +9,7 @@ pub(crate) struct Reading {
     pub(crate) resident: u64,
     /// The blocks of the heap that are in use.
     pub(crate) allocated: u64,
-    /// `used_memory`.
+    /// `used_memory`, and the buffers of tiering.
     pub(crate) used: u64,
     /// 0 if there is no limit.
     pub(crate) maxmemory: u64,

@@ -312,6 +312,9 @@ impl Server {
                 self.io_threads.check()?;
             }
             self.flush();
+            if self.is_tiered() {
+                self.end_tiered_tick();
+            }
             if let Ending::Now { save } = self.ending {
                 self.io_threads.end();
                 self.finish(save);
@@ -342,7 +345,6 @@ impl Server {
             self.pass_on_heartbeats();
         }
         self.io_threads.deliver();
-        self.submit_fetches();
     }
 
     fn on_event(&mut self, event: Event) {

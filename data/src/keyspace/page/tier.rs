@@ -51,6 +51,7 @@ impl Page {
     #[inline]
     pub(in crate::keyspace) fn warm_whole(&self) {
         prefetch::whole(&*self.bytes);
+        self.objects.as_deref().into_iter().for_each(prefetch::whole);
     }
 
     /// The stub of an entry whose value has a record.

@@ -51,7 +51,8 @@ impl Victims {
 #[derive(Debug)]
 enum Phase {
     Find(Vec<Locator>),
-    Copy(Receiver<Copies>),
+    /// So many records are being copied.
+    Copy(usize, Receiver<Copies>),
     Point(Copies),
 }
 
@@ -94,7 +95,18 @@ impl Relocation {
     /// Whether only the thread can go on. The store notifies when it has ended.
     #[must_use]
     pub fn waits(&self) -> bool {
-        matches!(self.phase, Phase::Copy(_))
+        matches!(self.phase, Phase::Copy(..))
+    }
+
+    /// The bytes that its lists take.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        let locators = match &self.phase {
+            Phase::Find(found) => found.len(),
+            Phase::Copy(records, _) => 3 * records,
+            Phase::Point(copies) => 2 * copies.pairs.len(),
+        };
+        locators * size_of::<Locator>()
     }
 
     /// Goes on for a moment. At the end, returns how many bytes were copied.
@@ -114,12 +126,14 @@ impl Relocation {
                     false
                 };
                 if is_over || found.len() >= self.most {
-                    self.phase =
-                        Phase::Copy(copy(self.pin.store().pin(), std::mem::take(found), self.pending));
+                    self.phase = Phase::Copy(
+                        found.len(),
+                        copy(self.pin.store().pin(), std::mem::take(found), self.pending),
+                    );
                     (self.hand, self.slot) = (Hand::default(), None);
                 }
             }
-            Phase::Copy(result) => match result.try_recv() {
+            Phase::Copy(_, result) => match result.try_recv() {
                 Ok(copies) => self.phase = Phase::Point(copies),
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return Some(0),
@@ -166,6 +180,7 @@ fn copy(pin: Pin, mut records: Vec<Locator>, pending: u64) -> Receiver<Copies> {
         let store = pin.store();
         records.sort_unstable();
         records.dedup();
+        records.shrink_to_fit();
         let mut copies = Copies { pairs: Vec::with_capacity(records.len()), store: Arc::clone(store) };
         let _ = store.read_sorted(
             &records,

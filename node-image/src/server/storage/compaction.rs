@@ -140,7 +140,7 @@ impl Server {
     fn read_memory(&mut self) -> Reading {
         let resident = memory::resident().anonymous;
         let has_transients = self.is_walking() || self.is_moving() || self.keyspace.lazyfree_pending() > 0;
-        let (used, maxmemory) = (self.used_memory(), self.tunables.maxmemory);
+        let (used, maxmemory) = (self.used_memory() + self.tiering_buffers(), self.tunables.maxmemory);
         let state = &mut self.storage.compaction;
         let written = state.written.filter(|(changes, _)| *changes == self.stats.dirty);
         let (_, since) = *state.written.insert(written.unwrap_or((self.stats.dirty, self.clock.instant)));

@@ -239,7 +239,7 @@ impl Server {
     }
 
     /// Passes the reads that were begun to their threads. No tick ends without this.
-    pub(in crate::server) fn submit_fetches(&mut self) {
+    pub(super) fn submit_fetches(&mut self) {
         self.storage.tiering.iter_mut().for_each(|tiering| tiering.fetches.readers.submit());
     }
 

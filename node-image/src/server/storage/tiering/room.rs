@@ -9,6 +9,9 @@ use crate::server::Server;
 /// Values begin to leave this part below the limit. Half of it is for those that wait for the disk.
 const HEADROOM_PART: u64 = 16;
 
+/// From this part above the aim on, commands spill before they run. Wider swings would leave holes that are worth a compaction of the heap.
+const BEHIND_PART: u64 = 128;
+
 /// For how long values are spilled in a tick, and before a command while the limit is exceeded.
 const SLICE: Duration = Duration::from_micros(100);
 
@@ -98,7 +101,7 @@ impl Server {
     /// Before a command: spills values if the background has not kept up.
     #[inline(never)]
     pub(in crate::server) fn spill_if_behind(&mut self) {
-        let is_behind = |limit: u64| self.used_memory() > limit - limit / HEADROOM_PART / 2;
+        let is_behind = |limit: u64| self.used_memory() > target(limit) + limit / BEHIND_PART;
         if self.memory_limit().is_some_and(is_behind) {
             self.spill(false);
         }
@@ -125,7 +128,8 @@ impl Server {
             if used <= target(limit) || (room.is_exhausted && !retries) {
                 return;
             }
-            let (most_pending, is_far) = (limit / HEADROOM_PART / 2, used > limit + limit / HEADROOM_PART);
+            let allowance = if self.storage.compaction.is_crowded { 0 } else { limit / HEADROOM_PART };
+            let (most_pending, is_far) = (limit / HEADROOM_PART / 2, used > limit + allowance);
             let mut may_write = tiering.is_on && !room.is_disk_full && room.write_error.is_none();
             if may_write && room.is_crowded && !is_far {
                 (room.awaits_disk, may_write) = (used > limit - most_pending, false);

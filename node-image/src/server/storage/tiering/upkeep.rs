@@ -45,15 +45,32 @@ impl Server {
         })
     }
 
+    /// The memory of values that wait for the disk, and of a compaction's lists. It is neither in `used_memory`, nor waste.
+    pub(in crate::server) fn tiering_buffers(&self) -> u64 {
+        self.storage.tiering.as_ref().map_or(0, |tiering| {
+            let lists = tiering.upkeep.relocation.as_ref().map_or(0, Relocation::memory);
+            tiering.store.live_and_pending().1 + (lists + self.log.file().rewrite_excess()) as u64
+        })
+    }
+
     /// Whether a compaction of the values on disk has work for the data thread.
     pub(in crate::server) fn is_relocating(&self) -> bool {
         let job = self.storage.tiering.as_ref().and_then(|tiering| tiering.upkeep.relocation.as_ref());
         job.is_some_and(|job| !job.waits())
     }
 
-    /// The work of one tick.
-    pub(in crate::server) fn step_tiering(&mut self) {
+    /// The work of one tick that follows its replies, so that they do not wait for it.
+    pub(in crate::server) fn end_tiered_tick(&mut self) {
+        self.submit_fetches();
         self.spill(false);
+        self.step_relocation();
+    }
+
+    /// The work of one tick before its replies.
+    pub(in crate::server) fn step_tiering(&mut self) {
+        if self.storage.tiering.as_ref().is_some_and(|tiering| tiering.room.awaits_disk) {
+            self.spill(false);
+        }
         let next_look = self.storage.tiering.as_ref().map_or(u64::MAX, |tiering| tiering.upkeep.next_look);
         if self.written_to_volume() >= next_look {
             self.tend_volume();
@@ -64,7 +81,6 @@ impl Server {
         }
         self.bring_values_back();
         self.continue_replies();
-        self.step_relocation();
     }
 
     fn step_relocation(&mut self) {
@@ -158,7 +174,7 @@ impl Server {
             self.log.file_mut().schedule_rewrite();
             self.time_rewrite();
         }
-        let memory = self.memory_limit().map_or(0, |limit| limit / 32).max(1 << 20);
+        let memory = self.memory_limit().map_or(0, |limit| limit / 40).max(1 << 20);
         // A snapshot holds all segments while it reads them, so copies would only take more of the volume. A rewrite reads none.
         let is_read = self.is_walking() && !self.log.file().is_walking();
         let may_compact = volume.may_compact() && !is_read && !self.replication.is_away();
