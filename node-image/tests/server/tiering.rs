@@ -2,6 +2,7 @@
 
 mod commands;
 mod faults;
+mod memory;
 mod parts;
 mod restarts;
 mod space;

@@ -9,7 +9,7 @@ use crate::keyspace::entry::KEY_MAX;
 use crate::keyspace::page::Residence;
 use crate::keyspace::table::Place;
 use crate::keyspace::value::Value;
-use crate::keyspace::{Keyspace, Page, ValueRef};
+use crate::keyspace::{EntryRef, Keyspace, Page, Policy, ValueRef};
 use crate::rdb::record;
 
 /// How many values are compared, and among how many entries at most they are sought.
@@ -34,7 +34,18 @@ pub struct Spilling {
     hand: Hand,
     /// The bytes of the values that could have gone in this round.
     found: usize,
+    /// The values that were too large in this round, and in the last one if they took half of the memory.
+    oversized: Oversized,
+    evictable: Oversized,
     record: Vec<u8>,
+}
+
+/// Values that are too large to leave memory. So they are few.
+#[derive(Debug, Default)]
+struct Oversized {
+    bytes: usize,
+    /// The idleness, the database and the key of each.
+    keys: Vec<(u64, usize, Box<[u8]>)>,
 }
 
 /// The result of [`Keyspace::spill`].
@@ -54,11 +65,11 @@ struct Candidate {
     index: usize,
 }
 
-/// The bytes that an entry's value takes, if it can leave memory.
-fn freeable(page: &Page, index: usize) -> Option<usize> {
+/// An entry and the bytes that its value takes, if that can leave memory.
+fn freeable(page: &Page, index: usize) -> Option<(EntryRef<'_>, usize)> {
     let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
     (!page.value(index).is_some_and(Value::is_shown) && !entry.value.is_in_parts())
-        .then(|| entry.value.memory())
+        .then(|| (entry, entry.value.memory()))
 }
 
 /// Whether a value leaves memory in parts.
@@ -96,22 +107,22 @@ impl Keyspace {
         while candidates.len() < CANDIDATES && entries < ENTRIES {
             let Some((at, page)) = self.next_page(&mut state.hand) else {
                 let is_scarce = std::mem::take(&mut state.found) < memory / SCARCE_PART;
+                let oversized = std::mem::take(&mut state.oversized);
+                state.evictable = if oversized.bytes > memory / 2 { oversized } else { Oversized::default() };
                 swept = if is_scarce { Swept::Exhausted } else { Swept::Round };
                 break;
             };
             entries += page.len().max(1);
             for index in (0..page.len()).filter(|index| !page.is_cold(*index)) {
                 let is_clean = page.residence(index) != Residence::Dirty;
-                let Some(bytes) = freeable(page, index)
-                    .filter(|bytes| is_clean || sizes.contains(bytes) || goes_in_parts(page, index))
-                else {
-                    continue;
-                };
-                state.found += bytes;
-                if is_clean || may_write {
-                    let idleness =
-                        self.tracking.idleness(page.entry(index).and_then(|entry| entry.access), now);
-                    candidates.push(Candidate { idleness, at, index });
+                let Some((entry, bytes)) = freeable(page, index) else { continue };
+                let idleness = self.tracking.idleness(entry.access, now);
+                if is_clean || sizes.contains(&bytes) || goes_in_parts(page, index) {
+                    state.found += bytes;
+                    candidates.extend((is_clean || may_write).then_some(Candidate { idleness, at, index }));
+                } else if bytes > *sizes.end().max(&IDLE) {
+                    state.oversized.bytes += bytes;
+                    state.oversized.keys.push((idleness, at.db, entry.key.into()));
                 }
             }
         }
@@ -132,6 +143,17 @@ impl Keyspace {
             state.record = Vec::new();
         }
         swept
+    }
+
+    /// If values that are too large to be spilled took half of the memory in the last round, evicts the idlest one that the policy allows.
+    /// Returns its database and key.
+    pub fn evict_oversized(&mut self, state: &mut Spilling, policy: Policy) -> Option<(usize, Box<[u8]>)> {
+        let mut keys = std::mem::take(&mut state.evictable).keys;
+        keys.sort_unstable();
+        keys.into_iter()
+            .rev()
+            .map(|(_, db, key)| (db, key))
+            .find(|(db, key)| self.evict_key(policy, *db, key))
     }
 
     /// Lets the value of one key leave memory, whatever its size and use; without `may_write` only if it is clean.

@@ -304,10 +304,10 @@ impl Log {
         }
         self.seal();
         let mut buffer = std::mem::take(&mut self.buffer);
+        // Nothing counts the room that one large transaction would leave behind.
+        buffer.shrink_to(MOST_AT_ONCE.max(4 * buffer.len()));
         let outcome = self.write_piece(&mut buffer);
         self.summed = buffer.len();
-        // Nothing counts the room that one large transaction would leave behind.
-        buffer.shrink_to(MOST_AT_ONCE);
         self.buffer = buffer;
         outcome.map(|()| true)
     }

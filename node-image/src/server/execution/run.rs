@@ -30,6 +30,9 @@ impl Server {
                 Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
                 Origin::Stream { db } => db,
             };
+            if matches!(origin, Origin::Client(_)) {
+                self.make_room_for_values(db, spec, args)?;
+            }
             self.load_values(db, spec, args)?;
         }
         self.keyspace.note_touched(self.tells_events());

@@ -128,7 +128,8 @@ impl Server {
             self.compact(bytes.div_ceil(STEP as u64), LONGEST);
             now = self.read_memory();
         }
-        let (counted, for_replicas) = (self.counted_memory(), self.memory_for_replicas());
+        let (counted, for_replicas) =
+            (self.counted_memory() + self.uncounted_clients(), self.memory_for_replicas());
         let state = &mut self.storage.compaction;
         state.ceiling = state.waste.ceiling(&now, counted, for_replicas);
         state.grown = HEAP.grown();

@@ -35,13 +35,19 @@ impl Server {
     pub(in crate::server) fn counted_memory(&self) -> u64 {
         let backlog = &self.log.history().backlog;
         let beside = self.clients.totals().normal() + backlog.memory() - backlog.surplus();
-        (self.keyspace.used_memory() + beside) as u64
+        (self.keyspace.used_memory() + beside) as u64 - self.uncounted_clients()
+    }
+
+    /// With tiering, the buffers of clients make values go to the disk, but never keys. A cold key frees so little that a burst of
+    /// replies would cost all of them.
+    pub(super) fn uncounted_clients(&self) -> u64 {
+        if self.spills() { self.clients.totals().normal() as u64 } else { 0 }
     }
 
     /// The part that does not count, as in Redis (`mem_not_counted_for_evict`). It grows when replicas or the disk are
     /// slow. It also grows with each eviction, so counting it could lead to the eviction of all keys.
     pub(crate) fn uncounted_memory(&self) -> u64 {
-        self.memory_for_replicas() + self.log.file().buffered() as u64
+        self.memory_for_replicas() + self.uncounted_clients() + self.log.file().buffered() as u64
     }
 
     pub(super) fn memory_for_replicas(&self) -> u64 {
@@ -151,10 +157,11 @@ impl Server {
                 break;
             }
             let (samples, now) = (self.tunables.eviction_samples, self.clock.unix_ms);
+            let oversized = self.evict_oversized(policy);
             let (keyspace, pool) = (&mut self.keyspace, &mut self.storage.eviction.pool);
             let evicted = match keyspace.is_active() {
                 true => self.replication.sites.writer.evict(keyspace, policy, samples, now, pool),
-                false => keyspace.evict(policy, samples, now, pool),
+                false => oversized.or_else(|| keyspace.evict(policy, samples, now, pool)),
             };
             let Some((db, key)) = evicted else {
                 self.storage.eviction.reached = self.counted_memory();

@@ -17,7 +17,8 @@ use crate::keyspace::At;
 use crate::keyspace::tier::Fetch;
 use crate::server::{Blocked, ClientKey, Mailbox, Server, User};
 
-/// A client's further requests get their values later when those of the first ones take this part of the memory.
+/// A client's further requests get their values later when those of the first ones take this part of the memory. The reads of all clients
+/// that run at a time have the same limit.
 const AHEAD_PART: u64 = 64;
 
 /// The values that a client waits for.
@@ -68,7 +69,7 @@ struct Wanted {
 }
 
 /// The indices of the keys whose values a request needs.
-fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterator<Item = usize> {
+pub(super) fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterator<Item = usize> {
     let spec = as_asked(spec, args);
     let keys = spec.has_keys().then(|| table::details(spec).keys(spec.keys, args)).into_iter().flatten();
     keys.filter(|(_, access)| !matches!(access.need, Need::Overwrite | Need::Metadata)).map(|(at, _)| at)
@@ -155,7 +156,7 @@ impl Server {
         let (id, can_be_held) = (client.id, !client.is_applied() && !client.hung_up);
         let Wanted { fetches, requests: served, leads_on } = self.cold_values_of(key, requests.take(count));
         if fetches.is_empty() {
-            return count;
+            return if served > 0 { served } else { count };
         }
         let left = fetches.len() as u32;
         fetches.into_iter().for_each(|fetch| self.start_fetch(fetch, Some((key, id))));
@@ -166,8 +167,9 @@ impl Server {
             client.fetching.looks_again = leads_on && !is_second;
             return 0;
         }
-        self.submit_fetches();
         while self.clients.get(key).is_some_and(|client| client.fetching.waits()) {
+            self.spill_if_behind();
+            self.submit_fetches();
             std::thread::sleep(Duration::from_micros(20));
             self.accept_fetched();
         }
@@ -205,7 +207,12 @@ impl Server {
                 }
             }
             let new = wanted.fetches.iter().skip(before);
-            room = room.saturating_sub(new.map(|fetch| fetch.locator().size() as u64).sum());
+            let bytes = new.map(|fetch| fetch.locator().size() as u64).sum();
+            if self.memory_limit().is_some_and(|limit| bytes > limit / 2) {
+                // The first values would have to leave again before the last ones are there.
+                wanted.fetches.truncate(before);
+            }
+            room = room.saturating_sub(bytes);
             room > 0
         };
         let open = client.session.as_ref().and_then(|session| session.transaction.as_ref());
@@ -240,7 +247,8 @@ impl Server {
 
     /// Passes the reads that were begun to their threads. No tick ends without this.
     pub(super) fn submit_fetches(&mut self) {
-        self.storage.tiering.iter_mut().for_each(|tiering| tiering.fetches.readers.submit());
+        let memory = self.memory_limit().map_or(usize::MAX, |limit| (limit / AHEAD_PART) as usize);
+        self.storage.tiering.iter_mut().for_each(|tiering| tiering.fetches.readers.submit(memory));
     }
 
     /// Begins to read the value of a key if it is cold, and if few other reads are running.

@@ -3,6 +3,7 @@
 
 mod fetching;
 mod long_replies;
+mod many_values;
 mod pressure;
 mod readers;
 mod report;

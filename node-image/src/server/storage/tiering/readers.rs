@@ -64,34 +64,40 @@ impl Shared {
 
 pub(super) struct Readers {
     shared: Arc<Shared>,
-    /// The reads that no thread has yet, and their bytes.
-    batch: Vec<Fetch>,
-    bytes: usize,
+    /// The reads that no thread has yet.
+    waiting: VecDeque<Fetch>,
+    /// The bytes of those that have begun, and whose results were not taken yet.
+    begun: usize,
 }
 
 impl Readers {
     pub(super) fn new(mailbox: Mailbox) -> Self {
         let shared = Arc::new(Shared { queues: Mutex::default(), has_work: Condvar::new(), mailbox });
-        Self { shared, batch: Vec::new(), bytes: 0 }
+        Self { shared, waiting: VecDeque::new(), begun: 0 }
     }
 
-    /// Adds a read, which begins with the next [`Readers::submit`] at the latest.
+    /// Adds a read, for [`Readers::submit`].
     pub(super) fn add(&mut self, fetch: Fetch) {
-        let bytes = fetch.locator().size();
-        if self.batch.len() >= BATCH || self.bytes + bytes > BATCH_BYTES {
-            self.submit();
-        }
-        self.bytes += bytes;
-        self.batch.push(fetch);
+        self.waiting.push_back(fetch);
     }
 
-    /// Begins the reads. The data thread is woken when there are results. If no thread can be started, the reads happen here.
-    pub(super) fn submit(&mut self) {
-        if self.batch.is_empty() {
-            return;
+    /// Begins reads in their order, until their results will take more than `memory`. The data thread is woken when there are results.
+    pub(super) fn submit(&mut self, memory: usize) {
+        while !self.waiting.is_empty() && self.begun <= memory {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while let Some(fetch) = self.waiting.pop_front_if(|next| {
+                batch.is_empty() || (batch.len() < BATCH && bytes + next.locator().size() <= BATCH_BYTES)
+            }) {
+                bytes += fetch.locator().size();
+                batch.push(fetch);
+            }
+            self.begun += bytes;
+            self.pass_on(batch);
         }
-        self.bytes = 0;
-        let batch = std::mem::take(&mut self.batch);
+    }
+
+    /// If no thread can be started, the reads happen here.
+    fn pass_on(&self, batch: Vec<Fetch>) {
         let mut queues = self.shared.lock();
         if queues.due.len() >= queues.idle && queues.threads < THREADS {
             let shared = Arc::clone(&self.shared);
@@ -111,8 +117,10 @@ impl Readers {
     }
 
     /// The results since the last call.
-    pub(super) fn take(&self) -> Vec<Fetched> {
-        std::mem::take(&mut self.shared.lock().done)
+    pub(super) fn take(&mut self) -> Vec<Fetched> {
+        let done = std::mem::take(&mut self.shared.lock().done);
+        self.begun -= done.iter().map(|fetched| fetched.locator().size()).sum::<usize>();
+        done
     }
 }
 

@@ -107,6 +107,12 @@ impl Server {
                 "Bytes that wait in memory for the disk.",
                 tiering.store.live_and_pending().1,
             ),
+            (
+                "delayed_write_rate",
+                "kv_tiering_delayed_write_rate",
+                "The bytes in a second to which writes are slowed for compaction; 0 if they are not.",
+                tiering.slowdown.rate.unwrap_or(0),
+            ),
             ("reads", "kv_tiering_reads_total", "Values that commands needed from the disk.", counts.reads),
             ("hits", "kv_tiering_hits_total", "Values that commands found in memory.", counts.hits),
             (

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::volume::Volume;
+use crate::keyspace::Policy;
 use crate::keyspace::tier::{Spilling, Swept};
 use crate::server::Server;
 
@@ -11,6 +12,9 @@ const HEADROOM_PART: u64 = 16;
 
 /// From this part above the aim on, commands spill before they run. Wider swings would leave holes that are worth a compaction of the heap.
 const BEHIND_PART: u64 = 128;
+
+/// After a round in vain, values are sought again when the data has grown by this part of the limit.
+const REGROWN_PART: u64 = 64;
 
 /// For how long values are spilled in a tick, and before a command while the limit is exceeded.
 const SLICE: Duration = Duration::from_micros(100);
@@ -25,6 +29,8 @@ pub(super) struct Room {
     spilling: Spilling,
     /// The last round has found next to nothing that could leave memory.
     is_exhausted: bool,
+    /// The least memory of the data since then. What has come on top of it is worth another round.
+    exhausted_at: u64,
     /// More values should leave, and can.
     is_unfinished: bool,
     /// Memory is full until the disk has taken more.
@@ -88,6 +94,12 @@ impl Server {
         })
     }
 
+    /// Evicts a value that is too large to be spilled, if such values fill the memory. Otherwise thousands of cold keys would go for each.
+    pub(in crate::server) fn evict_oversized(&mut self, policy: Policy) -> Option<(usize, Box<[u8]>)> {
+        let room = &mut self.storage.tiering.as_mut().filter(|tiering| tiering.room.is_exhausted)?.room;
+        self.keyspace.evict_oversized(&mut room.spilling, policy).inspect(|_| room.is_exhausted = false)
+    }
+
     pub(super) fn is_spilling(&self) -> bool {
         self.storage.tiering.as_ref().is_some_and(|tiering| tiering.room.is_unfinished)
     }
@@ -110,6 +122,11 @@ impl Server {
     /// Spills values for a moment, and for longer while the memory is far beyond its limit. With `retries` it also looks for
     /// values when the last round has found none.
     pub(super) fn spill(&mut self, retries: bool) {
+        self.spill_for(0, retries);
+    }
+
+    /// Like [`Server::spill`], as if `coming` more bytes were used.
+    pub(super) fn spill_for(&mut self, coming: u64, retries: bool) {
         let (began, limit) = (Instant::now(), self.memory_limit());
         // A replica cannot refuse its master's data, and no node those of its own files.
         let may_refuse = self.replication.link().is_none() && self.storage.loading().is_none();
@@ -119,12 +136,16 @@ impl Server {
         };
         let mut used_at_round = u64::MAX;
         for step in 0.. {
-            let (used, now) = (self.used_memory(), self.clock.unix_ms);
+            let (used, now) = (self.used_memory() + coming, self.clock.unix_ms);
             let Some(tiering) = &mut self.storage.tiering else { return };
             let (room, (live, pending)) = (&mut tiering.room, tiering.store.live_and_pending());
             room.is_disk_full = live >= room.disk_limit && may_refuse;
             (room.is_unfinished, room.awaits_disk) = (false, false);
-            room.is_exhausted &= used > target(limit);
+            if room.is_exhausted {
+                let data = self.keyspace.used_memory() as u64;
+                room.exhausted_at = room.exhausted_at.min(data);
+                room.is_exhausted = used > target(limit) && data <= room.exhausted_at + limit / REGROWN_PART;
+            }
             if used <= target(limit) || (room.is_exhausted && !retries) {
                 return;
             }
@@ -155,7 +176,10 @@ impl Server {
                 // What is left may be held by a snapshot or a slot move.
                 Swept::Round if used >= used_at_round => return,
                 Swept::Round => (room.is_exhausted, used_at_round) = (false, used),
-                Swept::Exhausted => return room.is_exhausted = true,
+                Swept::Exhausted => {
+                    return (room.is_exhausted, room.exhausted_at) =
+                        (true, self.keyspace.used_memory() as u64);
+                }
             }
         }
     }

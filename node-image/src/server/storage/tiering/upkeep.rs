@@ -179,6 +179,8 @@ impl Server {
         let is_read = self.is_walking() && !self.log.file().is_walking();
         let may_compact = volume.may_compact() && !is_read && !self.replication.is_away();
         let will_be_freed = rewrites || self.is_rewriting() || self.is_walking();
+        // Such a snapshot is given up when the volume is crowded. Slower writes would only put that off.
+        let can_give_way = self.storage.persistence().walking() || self.replication.walks_for_reader();
         let next_look = self.written_to_volume() + volume.until_next_look();
         let Some(tiering) = &mut self.storage.tiering else { return };
         let (upkeep, room) = (&mut tiering.upkeep, &mut tiering.room);
@@ -188,7 +190,7 @@ impl Server {
         upkeep.next_look = next_look;
         let is_under_way = will_be_freed || upkeep.relocation.is_some();
         room.is_crowded = is_crowded && is_under_way;
-        tiering.slowdown.rate = volume.write_rate().filter(|_| may_wait && is_under_way);
+        tiering.slowdown.rate = volume.write_rate().filter(|_| may_wait && is_under_way && !can_give_way);
     }
 
     /// Ends the snapshots that can be made later, since no space comes back while one runs.

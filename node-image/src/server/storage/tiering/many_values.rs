@@ -1,0 +1,59 @@
+//! Commands such as `MGET`, whose values must all be in memory at once, and can be far more than fit there.
+
+use super::fetching::needed;
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
+use crate::keyspace::At;
+use crate::memory;
+use crate::server::Server;
+
+/// Values of up to this part of the memory fit into its headroom.
+const HARMLESS_PART: u64 = 16;
+
+impl Server {
+    /// Spills other values before a client's command loads many. Refuses a command that would take more than the container has left then.
+    #[inline(never)]
+    pub(in crate::server) fn make_room_for_values(
+        &mut self,
+        db: usize,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+    ) -> CommandResult {
+        let has_several = args.len() > 2 && spec.keys.indices(args).nth(1).is_some();
+        let Some(limit) = self.memory_limit().filter(|_| has_several) else { return Ok(()) };
+        let mut bytes = self.memory_for_values(db, spec, args);
+        if bytes <= limit / HARMLESS_PART {
+            return Ok(());
+        }
+        let lacks =
+            |bytes| memory::free_in_container().is_some_and(|free| free < bytes + limit / HARMLESS_PART);
+        // No value leaves for a command that could not run without any.
+        while lacks(bytes) && !lacks(bytes.saturating_sub(self.keyspace.used_memory() as u64)) {
+            let before = self.keyspace.used_memory();
+            self.spill_for(bytes + limit / HARMLESS_PART, false);
+            memory::give_back();
+            // Its own values may have gone, too.
+            bytes = self.memory_for_values(db, spec, args);
+            if self.keyspace.used_memory() >= before {
+                break;
+            }
+        }
+        match lacks(bytes) {
+            true => Err(CommandError::text(format!(
+                "OOM The values of this command need {bytes} bytes at once, more than the memory limit leaves: name fewer keys"
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// The bytes of a command's cold values, and of the strings that its reply may have.
+    fn memory_for_values(&self, db: usize, spec: &'static CommandSpec, args: Args<'_>) -> u64 {
+        let (at, replies) =
+            (At { db, now: self.clock.unix_ms }, usize::from(spec.flags.contains(Flags::READONLY)));
+        let entries = needed(spec, args).filter_map(|index| self.keyspace.peek(at, args.at(index)));
+        let sizes = entries.map(|entry| match entry.stub() {
+            Some(stub) => (1 + replies) * stub.locator.size(),
+            None => replies * entry.value.string().map_or(0, <[u8]>::len),
+        });
+        sizes.sum::<usize>() as u64
+    }
+}
