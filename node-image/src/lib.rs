@@ -6,6 +6,7 @@
 
 pub mod acl;
 pub mod bus;
+mod cgroups;
 pub mod command;
 pub mod config;
 pub mod courier;

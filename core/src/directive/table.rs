@@ -123,7 +123,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("loadmodule", Kind::Lines { min: 1, max: usize::MAX, words: "a file and the module's arguments" }, "", "A module to load.").restart().operator().refused("the node has no modules: remove the line, and keep the data of a module in a server that has it"),
     directive("sentinel", Kind::Lines { min: 0, max: usize::MAX, words: "a setting of Sentinel" }, "", "A setting of Sentinel.").restart().operator().refused("this is a file of Sentinel: run redis-sentinel with it, or a KvCluster, whose nodes answer Sentinel's clients on sentinel-port"),
     directive("include", Kind::Text, "", "Another file to read at this point.").restart().operator(),
-    directive("io-threads", Kind::Integer { min: 1, max: 128 }, "1", "Threads for clients: one executes, the others read requests and write replies. Without an operator, CONFIG SET changes it, too.").restart(),
+    directive("io-threads", Kind::Integer { min: 1, max: 128 }, "1", "Threads for clients: one executes, the others read requests and write replies. Under a CPU limit the default is its whole processors, up to 8. Without an operator, CONFIG SET changes it, too.").restart(),
     directive("io-threads-do-reads", Kind::Bool, "no", "These threads read in any case.").restart().no_effect(),
     directive("io-threads-always-active", Kind::Bool, "no", "Use these threads for few clients, too.").no_effect(),
     directive("events-per-io-thread", Kind::Integer { min: 0, max: i64::MAX }, "2", "Events from which on another thread is used.").no_effect(),

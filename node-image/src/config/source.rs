@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use kv_core::directive::{self, DirectiveError, Problem, Setting, Settings, Value};
 
@@ -14,6 +15,15 @@ use crate::acl;
 use crate::command::glob::glob_match;
 
 const MAX_INCLUDES: usize = 16;
+
+/// `io-threads` unless it is given: one for each whole processor of the CPU limit at the start. Without a limit the cores are shared with
+/// others, so the node takes one.
+static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
+    /// More would wait for the one thread that runs commands.
+    const MOST: usize = 8;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    crate::cgroups::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
+});
 
 /// Directives in the order in which they were read.
 #[derive(Debug)]
@@ -54,6 +64,7 @@ impl Source {
     /// The directives after everything was read. `dir` is an absolute path.
     pub fn settings(&self) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();
+        super::set(&mut settings, "io-threads", &IO_THREADS.to_string())?;
         settings.load(&self.read);
         let folder = fs::canonicalize(&self.folder)
             .map_err(|error| ConfigError::NoFolder { path: self.folder.clone(), error })?;

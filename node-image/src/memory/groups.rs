@@ -2,7 +2,9 @@
 //!
 //! Source: "Control Group v2" and "Memory Resource Controller" (v1) of the kernel's documentation.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use crate::cgroups;
 
 /// The names of the files in one version of control groups.
 struct Version {
@@ -28,59 +30,10 @@ const V2: Version = Version {
     kernel: None,
 };
 
-/// A tree of control groups, as this process sees it.
-struct Tree<'a> {
-    version: &'static Version,
-    /// The group at the top of the tree.
-    top: &'a str,
-    mounted: &'a str,
-}
-
-impl<'a> Tree<'a> {
-    /// Reads a line of `mountinfo`. `None` if the tree cannot limit memory.
-    fn of(line: &'a str) -> Option<Self> {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        let (top, mounted) = (place.next()?, place.next()?);
-        let mut kind = kind.split(' ');
-        let version = match (kind.next()?, kind.nth(1)?) {
-            ("cgroup2", _) => &V2,
-            ("cgroup", options) if options.split(',').any(|option| option == "memory") => &V1,
-            _ => return None,
-        };
-        Some(Self { version, top, mounted })
-    }
-
-    /// The directories of the process's group and of the top group. `own` is the content of `/proc/self/cgroup`.
-    fn folders(&self, root: &Path, own: &str) -> (PathBuf, PathBuf) {
-        let named = own.lines().find_map(|line| {
-            let (_, rest) = line.split_once(':')?;
-            let (controllers, path) = rest.split_once(':')?;
-            let fits = match self.version.limit == V2.limit {
-                true => controllers.is_empty(),
-                false => controllers.split(',').any(|controller| controller == "memory"),
-            };
-            fits.then_some(path)
-        });
-        // A group outside of the mounted part is not visible. The top group is then the nearest one.
-        let below = named.and_then(|path| Path::new(path).strip_prefix(self.top).ok());
-        let below = below.filter(|path| !path.starts_with("..")).unwrap_or(Path::new(""));
-        let top = root.join(self.mounted.trim_start_matches('/'));
-        (top.join(below), top)
-    }
-}
-
 /// How many bytes each group with a limit leaves to the process. `root` is the root directory of the system's files.
 pub(super) fn free(root: &Path) -> Vec<u64> {
-    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let (mounts, own) = (read("proc/self/mountinfo"), read("proc/self/cgroup"));
-    let mut left = Vec::new();
-    for tree in mounts.lines().filter_map(Tree::of) {
-        let (group, top) = tree.folders(root, &own);
-        let groups = group.ancestors().take_while(|group| group.starts_with(&top));
-        left.extend(groups.filter_map(|group| of_group(group, tree.version)));
-    }
-    left
+    let groups = cgroups::around(root, "memory").into_iter();
+    groups.filter_map(|group| of_group(&group.folder, if group.is_v2 { &V2 } else { &V1 })).collect()
 }
 
 /// How many bytes a group leaves. `None` if it has no limit.
@@ -98,17 +51,7 @@ fn of_group(group: &Path, version: &Version) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A directory with these files of the system.
-    fn system(files: &[(&str, &str)]) -> tempfile::TempDir {
-        let root = tempfile::tempdir().unwrap();
-        for (path, text) in files {
-            let path = root.path().join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        }
-        root
-    }
+    use crate::cgroups::tests::system;
 
     #[test]
     fn the_nearest_limit_counts_without_the_files_that_are_kept() {

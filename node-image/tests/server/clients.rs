@@ -92,7 +92,10 @@ fn a_pause_holds_what_it_says_and_lets_it_go_in_order() {
     writer.send(&["GET", "k"]);
     until("the write is held", || node.info("blocked_clients") == "1");
     assert_eq!(reader.run("GET k"), "\"old\"");
+    reader.send(&["PFCOUNT", "sketch"]);
+    until("it is held as at Valkey", || node.info("blocked_clients") == "2");
     assert_eq!(admin.run("CLIENT UNPAUSE"), "+OK");
+    assert_eq!(reader.read(), ":0");
     assert_eq!((writer.read(), writer.read()), ("+OK".into(), "\"new\"".into()));
     // A pause ends by itself.
     admin.run("CLIENT PAUSE 200 ALL");

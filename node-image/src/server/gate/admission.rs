@@ -46,7 +46,9 @@ impl Server {
         }
         // The operator and nodes are not paused. Logins pass, so that they can identify themselves.
         let says_who = spec.flags.contains(Flags::NO_AUTH) && self.routing.is_managed();
-        if self.gate.client_pause.is_some_and(|pause| pause.all) && client.is_pausable() && !says_who {
+        // Valkey's `PFCOUNT` may write its result into the value, so there a pause of writes holds it, too.
+        let is_paused = self.gate.client_pause.is_some_and(|pause| pause.all || spec.name == "pfcount");
+        if is_paused && client.is_pausable() && !says_who {
             return Verdict::Hold;
         }
         if let Err(error) = check_client(client, spec, args) {
