@@ -9,6 +9,9 @@ use crate::server::Server;
 /// Values of up to this part of the memory fit into its headroom.
 const HARMLESS_PART: u64 = 16;
 
+/// A reply is copied whenever it has doubled, and its earlier blocks may stay resident until the command has ended.
+const REPLY_COPIES: usize = 3;
+
 impl Server {
     /// Spills other values before a client's command loads many. Refuses a command that would take more than the container has left then.
     #[inline(never)]
@@ -47,8 +50,10 @@ impl Server {
 
     /// The bytes of a command's cold values, and of the strings that its reply may have.
     fn memory_for_values(&self, db: usize, spec: &'static CommandSpec, args: Args<'_>) -> u64 {
-        let (at, replies) =
-            (At { db, now: self.clock.unix_ms }, usize::from(spec.flags.contains(Flags::READONLY)));
+        let (at, replies) = (
+            At { db, now: self.clock.unix_ms },
+            if spec.flags.contains(Flags::READONLY) { REPLY_COPIES } else { 0 },
+        );
         let entries = needed(spec, args).filter_map(|index| self.keyspace.peek(at, args.at(index)));
         let sizes = entries.map(|entry| match entry.stub() {
             Some(stub) => (1 + replies) * stub.locator.size(),
