@@ -49,6 +49,8 @@ pub struct State {
     pub is_active: bool,
     /// Some of its slots have not [caught up](crate::Update::CaughtUp) with the peers, so it writes nothing that does not merge.
     pub awaits_peers: bool,
+    /// It has a `maxmemory-policy`, so its copies may lack values that other sites have.
+    pub may_evict: bool,
     /// Changes when the shard may have lost writes, or has other slots.
     pub term: String,
     /// The origin of its writes; `None` until it writes.

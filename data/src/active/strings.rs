@@ -6,7 +6,8 @@ use kv_crdt::{Atom, Change, Content, Context, Delta, Dot, Place, StringWrite};
 use super::Site;
 use super::key::Key;
 use super::stored::Name;
-use super::write::clear_evicted;
+use super::write::{clear_evicted, ends_any_value};
+use crate::command::row::Merge;
 use crate::command::{Args, CommandResult, Ctx, DataHandler};
 use crate::keyspace::{At, Expire, Keyspace, Layer, Position};
 
@@ -25,7 +26,7 @@ fn only_atom(keyspace: &Keyspace, name: Name<'_>, now: u64) -> Option<Option<(Do
 }
 
 impl Site {
-    /// Runs a command with [`Merge::Set`](crate::command::row::Merge::Set). `None` if its key needs the long way.
+    /// Runs a command with [`Merge::Set`]. `None` if its key needs the long way.
     #[inline]
     pub(super) fn set(
         &mut self,
@@ -57,7 +58,11 @@ impl Site {
                 active.add_write(slot, dot, None);
                 dot
             });
-        if !is_written && outcome.is_ok() && name.entry(ctx.keyspace, Layer::Keys).is_none() {
+        if !is_written
+            && outcome.is_ok()
+            && (old.is_some() || ends_any_value(Merge::Set, args))
+            && name.entry(ctx.keyspace, Layer::Keys).is_none()
+        {
             self.remove_string(ctx, name, old);
         }
         Some(outcome)

@@ -82,6 +82,16 @@ pub(super) fn clear_evicted(keyspace: &Keyspace, delta: &mut Delta<'_>) {
     }
 }
 
+/// Whether a request that has found no key would have removed or replaced any value of it. Only then may it end one that was evicted.
+pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
+    match merge {
+        Merge::Whole => true,
+        Merge::Conditional => args.len() == 2,
+        Merge::Set => !crate::command::strings::set_compares(args),
+        _ => false,
+    }
+}
+
 /// The error for a command that no active-active site runs.
 fn never(name: &[u8], why: &str) -> CommandError {
     let name = name.to_ascii_uppercase();
@@ -170,7 +180,9 @@ impl Site {
                     value => value.is_ok_and(is_dump) || names.iter().copied().any(has_dump),
                 }
             }
-            Merge::Whole | Merge::Set | Merge::Expiry if !self.is_primary() && !names.is_empty() => {
+            Merge::Whole | Merge::Conditional | Merge::Set | Merge::Expiry
+                if !self.is_primary() && !names.is_empty() =>
+            {
                 let read = keys.indices(args).map(|index| Name { db: ctx.db, key: args.at(index) });
                 let is_several = names.len() > 1 || keys != KeySpec::FIRST;
                 names.iter().copied().chain(read.filter(|_| is_several)).any(has_dump)
@@ -255,8 +267,10 @@ impl Site {
             match (merge, named.map(|named| named.how)) {
                 _ if kind.is_none() && key.kind.is_some() => self.replace(ctx, key, None),
                 // The other sites may have a key that this one has evicted.
-                (Merge::Whole | Merge::Set, _)
-                    if kind.is_none() && outcome.is_ok() && evicted(ctx.keyspace, key.slot).is_some() =>
+                _ if kind.is_none()
+                    && outcome.is_ok()
+                    && ends_any_value(merge, args)
+                    && evicted(ctx.keyspace, key.slot).is_some() =>
                 {
                     self.replace(ctx, key, None);
                 }

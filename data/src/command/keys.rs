@@ -35,11 +35,11 @@ crate::commands! { DataHandler, Generic;
         complexity: "O(1) for a collection; O(N) for a string of N bytes.",
         history: ["3.2.0" "A key can be renamed to itself without an error."];
     "copy" -3 [WRITE DENYOOM] => copy, keys: TWO [Value(RO ACCESS), Overwrite(OW UPDATE)],
-        scope: Databases(databases_of_copy), acl: [KEYSPACE], proxy: Forward, merge: Whole,
+        scope: Databases(databases_of_copy), acl: [KEYSPACE], proxy: Forward, merge: Conditional,
         summary: "Copies the value of a key to a new key.", usage: "source destination [DB destination-db] [REPLACE]",
         since: "6.2.0", complexity: "O(N) for a value of N bytes.";
     "move" 3 [WRITE FAST] => move_, keys: FIRST [Value(RW ACCESS UPDATE)], scope: Databases(|_| vec![2]),
-        acl: [KEYSPACE], proxy: Forward, merge: Whole,
+        acl: [KEYSPACE], proxy: Forward, merge: Conditional,
         summary: "Moves a key to another database.", usage: "key db", since: "1.0.0",
         complexity: "O(1) for a collection; O(N) for a string of N bytes.";
     "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Never(NO_KEYS),

@@ -40,7 +40,7 @@ mod sites;
 mod sort;
 mod spec;
 mod streams;
-mod strings;
+pub(crate) mod strings;
 mod zcombine;
 mod zranges;
 mod zsets;

@@ -37,7 +37,7 @@ crate::commands! { DataHandler, String;
         merge: Whole,
         summary: "Returns the string value of a key after deleting the key.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
-    "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Whole,
+    "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key if its string value is the given one.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
@@ -45,7 +45,7 @@ crate::commands! { DataHandler, String;
         summary: "Returns the string value of a key after setting its expiration time.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
-    "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Whole,
+    "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key, or only if it has or has not a given value.",
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
         complexity: "O(N) for N bytes of the key or the string.";
@@ -56,11 +56,11 @@ crate::commands! { DataHandler, String;
         summary: "Atomically creates or modifies the string values of one or more keys.", usage: "<key value>...",
         since: "1.0.1", complexity: "O(N) for N arguments.",
         tips: "request_policy:multi_shard response_policy:all_succeeded";
-    "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward, merge: Whole,
+    "msetnx" -3 [WRITE DENYOOM] => msetnx, keys: PAIRS [Overwrite(OW INSERT)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Atomically modifies the string values of one or more keys only when all keys don't exist.",
         usage: "<key value>...", since: "1.0.1", complexity: "O(N) for N arguments.";
     "msetex" -4 [WRITE DENYOOM MOVABLE_KEYS] => msetex, keys: NumberedPairs { count_at: 1 } [Overwrite(OW UPDATE)],
-        acl: [STRING], proxy: Forward, merge: Whole,
+        acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Atomically sets the string values of one or more keys, with a shared expiration time, if all or none of them exist.",
         usage: "numkeys <key value>... [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         since: "8.4.0", complexity: "O(N) for N arguments.",
@@ -203,11 +203,15 @@ fn until(args: Args<'_>, index: usize, before: Ttl) -> Option<Ttl> {
     (is_moment_option(args, index) && agrees && index + 1 < args.len()).then_some(Ttl::Until(index))
 }
 
+/// Whether `SET` has an option that compares with the old value.
+pub(crate) fn set_compares(args: Args<'_>) -> bool {
+    (3..args.len()).any(|index| Comparison::at(args, index).is_some())
+}
+
 /// Without GET, SET needs no right to read. Without a comparison it does not need the old value either.
 fn access_of_set(args: Args<'_>) -> Option<Access> {
     let mut options = 3..args.len();
-    let compares = options.clone().any(|index| Comparison::at(args, index).is_some());
-    let need = if compares { Need::Value } else { Need::Overwrite };
+    let need = if set_compares(args) { Need::Value } else { Need::Overwrite };
     (!options.any(|index| args.is(index, "GET")))
         .then_some(Access { need, flags: KeyFlags::OW | KeyFlags::UPDATE })
 }

@@ -34,6 +34,9 @@ fn the_other_site_keeps_an_evicted_key_until_it_is_written() {
     let cases = [
         ("SET {k}b new", "MGET {k}a {k}b", "*[old, new]"),
         ("EXPIRE {k}a 1; SET {k}d new", "GET {k}a", "old"),
+        ("DELIFEQ {k}a other; DELEX {k}a IFEQ other; SET {k}a new IFEQ other", "GET {k}a", "old"),
+        ("COPY {k}none {k}a; MSETNX {k}b new {k}a new; MOVE {k}a 1", "GET {k}a", "old"),
+        ("DELEX {k}a", "MGET {k}a {k}b", "*[$-1, old]"),
         ("DEL {k}a", "MGET {k}a {k}b", "*[$-1, old]"),
         ("SET {k}a new XX", "MGET {k}a {k}b", "*[$-1, old]"),
         ("SET {k}a new", "TTL {k}a", ":-1"),

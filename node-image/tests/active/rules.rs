@@ -288,7 +288,9 @@ fn the_docs_name_each_command_that_writes() {
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
         let start = match row.details.merge {
             None => continue,
-            Some(Merge::Whole | Merge::Set | Merge::Payload | Merge::Edit) => "| whole value |",
+            Some(Merge::Whole | Merge::Conditional | Merge::Set | Merge::Payload | Merge::Edit) => {
+                "| whole value |"
+            }
             Some(Merge::Counter) => "| counter |",
             Some(Merge::Expiry) => "| expiry |",
             Some(Merge::Elements(_) | Merge::Taken) => "| by element |",

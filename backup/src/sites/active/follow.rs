@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -61,6 +62,7 @@ pub(super) struct Run {
     pub own: Vec<State>,
     targets: Vec<Target>,
     pub behind: Vec<SlotSet>,
+    pub behind_since: Option<Instant>,
     /// How many slots one request for copies names.
     pub width: usize,
     /// How many such requests are on their way at a time.
@@ -100,6 +102,7 @@ impl Follower {
     /// `None` if the shard cannot be followed now. If an own master fails, all wait: the source would drop what that one lacks.
     async fn begin(&mut self) -> Result<Option<Run>> {
         let source: State = self.master.status().await?;
+        self.source.may_evict.fetch_or(source.may_evict, Relaxed);
         let shares = |master: &&State| !master.status.slots.is_disjoint(&source.status.slots);
         let own: Vec<_> = self.source.own().iter().filter(shares).cloned().collect();
         let target = |master: &State| Target {
@@ -137,6 +140,7 @@ impl Follower {
             own,
             targets,
             behind,
+            behind_since: None,
             width: super::merge::WIDTHS.1,
             depth: 1,
             merged: 0,

@@ -1,15 +1,18 @@
 //! Merges slots that are behind with copies from the other site. A copy has only what the own master lacks.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use kv_core::slot::{Slot, SlotSet};
 
 use super::command;
 use super::follow::{Follower, Run};
+use super::order::may_merge;
 use crate::error::Result;
 use crate::sites::own::json;
 use crate::sites::peer::{IN_FLIGHT, unpacked_length};
+use crate::state::lock;
 
 /// The least and the most slots in one request. The answer covers as many of them as are quickly copied.
 pub(super) const WIDTHS: (usize, usize) = (16, 1024);
@@ -19,11 +22,17 @@ pub(super) const WIDTHS: (usize, usize) = (16, 1024);
 const LONG: usize = 4 << 20;
 
 impl Follower {
-    /// Merges some slots. Returns false if none is to be merged now, other shards have the turn, or that has failed.
+    /// Merges some slots. Returns false if none is to be merged now, other shards or sites have the turn, or that has failed.
     ///
     /// After a failure one slot is asked for at a time. If that fails, too, it is put aside.
     pub(super) async fn merge(&mut self, run: &mut Run) -> bool {
         let (link, began) = (Arc::clone(&self.source.link), Instant::now());
+        let is_behind = !run.behind.iter().all(SlotSet::is_empty);
+        run.behind_since = is_behind.then(|| run.behind_since.unwrap_or(began));
+        let waits = |since| !may_merge(&lock(&self.source.preferred), since, began);
+        if self.source.may_evict.load(Relaxed) && run.behind_since.is_some_and(waits) {
+            return false;
+        }
         let chosen = self.aside.choose(&run.behind, run.width * run.depth, began);
         let Some(((index, slots), _turn)) = chosen.zip(link.copies.try_acquire().ok()) else {
             return false;

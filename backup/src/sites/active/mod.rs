@@ -7,16 +7,18 @@
 //! | module | contents |
 //! |---|---|
 //! | `follow`, `sort` | a shard's stream becomes batches of updates for the own shards |
-//! | `merge`, `aside` | slots that are behind are merged with copies; those that fail wait |
+//! | `merge`, `order`, `aside` | slots that are behind are merged with copies, last with those of sites that evict; those that fail wait |
 //! | `judge` | whether two sites fit, and up to when one has the writes of the other |
 
 mod aside;
 mod follow;
 mod judge;
 mod merge;
+mod order;
 mod sort;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::judge::{Libraries, Progress};
+use self::order::Preferred;
 use super::Link;
 use super::masters::{Followers, OwnMasters, PeerMasters, is_whole};
 use super::own::{OwnMaster, json};
@@ -52,6 +55,10 @@ struct Source {
     progress: Mutex<BTreeMap<u16, Progress>>,
     /// The terms under which the own masters have last got the libraries that they need of that site.
     offered: Mutex<BTreeMap<u16, String>>,
+    /// Whether any of its masters has last said that it may evict.
+    may_evict: AtomicBool,
+    /// The other sites whose copies come first in that case.
+    preferred: Mutex<Vec<Preferred>>,
     /// Held while a long copy of any site is unpacked and merged.
     unpacking: Arc<tokio::sync::Mutex<()>>,
 }
@@ -77,12 +84,14 @@ fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
 pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
     let (publish, unpacking) = (watch::Sender::default(), Arc::default());
     let source = |link| {
-        let (progress, offered) = Default::default();
+        let (progress, offered, may_evict, preferred) = Default::default();
         Arc::new(Source {
             link,
             own: publish.subscribe(),
             progress,
             offered,
+            may_evict,
+            preferred,
             unpacking: Arc::clone(&unpacking),
         })
     };
@@ -120,6 +129,16 @@ async fn tend(
             };
             peers.insert(name.clone(), report);
         }
+        for source in sources {
+            let others = sources
+                .iter()
+                .filter(|other| other.name() != source.name() && !other.may_evict.load(Relaxed));
+            let describe = |other: &Arc<Source>| Preferred {
+                reached: newest.get(other.name()).copied(),
+                fails: other.link.problems.first().is_some(),
+            };
+            *lock(&source.preferred) = others.map(describe).collect();
+        }
         // So a site that is reported as in sync takes all writes.
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
         if is_awaited || told.elapsed() >= TELLING {
@@ -151,6 +170,9 @@ async fn read(source: &Arc<Source>) {
         (OwnMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
     loop {
         let peer: Vec<State> = theirs.ask().await;
+        if !peer.is_empty() {
+            source.may_evict.store(peer.iter().any(|master| master.may_evict), Relaxed);
+        }
         let own = source.own();
         let fits = judge::check(&own, &peer, source.name());
         let hindrance = fits.clone().and_then(|()| judge::check_specs(&own, &peer)).err();

@@ -7,6 +7,8 @@ use crate::command::Args;
 pub enum Merge {
     /// Its keys are replaced by what they hold afterwards, or removed.
     Whole,
+    /// As `Whole`, unless a condition fails. With only its key it has none.
+    Conditional,
     /// As `Whole`, for one key that is left as it is, or is a string or missing afterwards.
     Set,
     /// As `Whole`, and the value is in a payload.

@@ -35,6 +35,7 @@ impl Server {
             peers: sites.peers.clone(),
             is_active: self.keyspace.is_active(),
             awaits_peers: sites.writer.awaits_peers,
+            may_evict: self.tunables.eviction_policy.is_some(),
             term,
             origin: active::origin(&self.keyspace),
             kept: sites.readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),

@@ -166,3 +166,29 @@ async fn a_slot_that_cannot_be_merged_is_named_and_holds_up_no_other() -> Result
     mesh.all_say(&["LLEN", "b"], 4).await;
     mesh.in_sync().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_gets_from_a_second_what_a_third_has_evicted() -> Result<()> {
+    let mesh = Mesh::of(&[ONE, ONE, ONE], &json!({"storage": null})).await?;
+    let (us, ap) = (&mesh.sites[US], &mesh.sites[AP]);
+    let lacks = async |site: &Site| site.ask::<u8>(0, &["EXISTS", "key"]).await.is_ok_and(|count| count == 0);
+    mesh.sites[EU].run(&["SET", "key", "value"]).await;
+    mesh.all_say(&["EXISTS", "key"], 1).await;
+    us.run(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1"]).await;
+    until("the eviction", async || lacks(us).await).await;
+    us.run(&["CONFIG", "SET", "maxmemory", "0"]).await;
+
+    mesh.cut(|reader, source| (reader, source) == (AP, EU));
+    ap.local.kill("ap-0-0").await?;
+    until("an empty site", async || lacks(ap).await).await;
+    us.run(&["SET", "later", "us"]).await;
+    mesh.all_say(&["EXISTS", "later"], 1).await;
+    ap.says("PeerUnreachable", "eu").await?;
+    mesh.heal();
+    mesh.in_sync().await?;
+    until("the value", async || {
+        ap.ask::<String>(0, &["GET", "key"]).await.is_ok_and(|found| found == "value")
+    })
+    .await;
+    Ok(())
+}
