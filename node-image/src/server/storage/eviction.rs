@@ -157,7 +157,7 @@ impl Server {
                 break;
             }
             let (samples, now) = (self.tunables.eviction_samples, self.clock.unix_ms);
-            let oversized = self.evict_oversized(policy);
+            let oversized = if self.keyspace.is_active() { None } else { self.evict_oversized(policy) };
             let (keyspace, pool) = (&mut self.keyspace, &mut self.storage.eviction.pool);
             let evicted = match keyspace.is_active() {
                 true => self.replication.sites.writer.evict(keyspace, policy, samples, now, pool),

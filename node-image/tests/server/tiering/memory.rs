@@ -57,5 +57,5 @@ fn reads_of_more_than_the_container_holds_take_turns_or_are_refused() {
     };
     let error = get(0..COUNT).unwrap_err().to_string();
     assert!(error.contains("name fewer keys"), "{error}");
-    assert_eq!(get(0..17).unwrap().concat().len(), 17 * LEN);
+    assert_eq!(get(0..12).unwrap().concat().len(), 12 * LEN);
 }

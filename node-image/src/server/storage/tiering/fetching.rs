@@ -167,6 +167,13 @@ impl Server {
             client.fetching.looks_again = leads_on && !is_second;
             return 0;
         }
+        if let Some(Fetches { readers, running }) =
+            self.storage.tiering.as_mut().map(|tiering| &mut tiering.fetches)
+        {
+            readers.prefer(|fetch| {
+                running.get(&fetch.locator()).is_some_and(|waiters| waiters.contains(&(key, id)))
+            });
+        }
         while self.clients.get(key).is_some_and(|client| client.fetching.waits()) {
             self.spill_if_behind();
             self.submit_fetches();

@@ -1,7 +1,7 @@
 //! Commands such as `MGET`, whose values must all be in memory at once, and can be far more than fit there.
 
 use super::fetching::needed;
-use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Group};
 use crate::keyspace::At;
 use crate::memory;
 use crate::server::Server;
@@ -29,30 +29,32 @@ impl Server {
         }
         let lacks =
             |bytes| memory::free_in_container().is_some_and(|free| free < bytes + limit / HARMLESS_PART);
-        // No value leaves for a command that could not run without any.
-        while lacks(bytes) && !lacks(bytes.saturating_sub(self.keyspace.used_memory() as u64)) {
-            let before = self.keyspace.used_memory();
+        let mut before = usize::MAX;
+        while lacks(bytes) {
+            let data = self.keyspace.used_memory();
+            // No value leaves for a command that could not run without any.
+            if data >= std::mem::replace(&mut before, data) || lacks(bytes.saturating_sub(data as u64)) {
+                return Err(CommandError::text(format!(
+                    "OOM The values of this command need {bytes} bytes at once, more than the memory limit leaves: name fewer keys"
+                )));
+            }
             self.spill_for(bytes + limit / HARMLESS_PART, false);
             memory::give_back();
             // Its own values may have gone, too.
             bytes = self.memory_for_values(db, spec, args);
-            if self.keyspace.used_memory() >= before {
-                break;
-            }
         }
-        match lacks(bytes) {
-            true => Err(CommandError::text(format!(
-                "OOM The values of this command need {bytes} bytes at once, more than the memory limit leaves: name fewer keys"
-            ))),
-            false => Ok(()),
-        }
+        Ok(())
     }
 
     /// The bytes of a command's cold values, and of the strings that its reply may have.
     fn memory_for_values(&self, db: usize, spec: &'static CommandSpec, args: Args<'_>) -> u64 {
         let (at, replies) = (
             At { db, now: self.clock.unix_ms },
-            if spec.flags.contains(Flags::READONLY) { REPLY_COPIES } else { 0 },
+            if spec.flags.contains(Flags::READONLY) && spec.group == Group::String {
+                REPLY_COPIES
+            } else {
+                0
+            },
         );
         let entries = needed(spec, args).filter_map(|index| self.keyspace.peek(at, args.at(index)));
         let sizes = entries.map(|entry| match entry.stub() {

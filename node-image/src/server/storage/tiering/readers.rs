@@ -81,6 +81,11 @@ impl Readers {
         self.waiting.push_back(fetch);
     }
 
+    /// Lets these reads begin before all others that wait.
+    pub(super) fn prefer(&mut self, is_urgent: impl Fn(&Fetch) -> bool) {
+        self.waiting.make_contiguous().sort_by_cached_key(|fetch| !is_urgent(fetch));
+    }
+
     /// Begins reads in their order, until their results will take more than `memory`. The data thread is woken when there are results.
     pub(super) fn submit(&mut self, memory: usize) {
         while !self.waiting.is_empty() && self.begun <= memory {
