@@ -156,6 +156,7 @@ bench: build ## Measure a node beside Valkey, and write docs/performance.md (QUI
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/performance.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench-proxy $(BIN))
+	$(if $(QUICK),,$(MAKE) bench-active-active bench-tiering)
 
 .PHONY: bench-proxy
 bench-proxy: build ## Measure the proxy beside Envoy (KV_ENVOY) and predixy (KV_PREDIXY); the output is for docs/performance.md
