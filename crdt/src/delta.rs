@@ -66,7 +66,7 @@ pub struct Change<'a> {
 pub struct Clear {
     /// Any context that has those atoms, and that the writer's context covers.
     pub seen: Context,
-    /// A kind whose atoms stay, with the time to live.
+    /// A kind whose atoms stay, with the time to live and the whole value: `seen` may cover one that the writer has only evicted.
     pub spared: Option<Kind>,
 }
 
@@ -74,7 +74,7 @@ impl Clear {
     /// Whether it removes this atom of this kind.
     #[must_use]
     pub fn removes(&self, kind: Kind, atom: &Atom<'_>) -> bool {
-        let is_spared = self.spared.is_some_and(|spared| kind == spared || kind == Kind::Expiry);
+        let is_spared = self.spared.is_some_and(|spared| [spared, Kind::Whole, Kind::Expiry].contains(&kind));
         !is_spared && atom.reset().is_none() && self.seen.covers(atom.dot)
     }
 }

@@ -111,6 +111,20 @@ fn a_site_that_drops_a_value_in_doubt_still_tells_a_third_what_that_has_replaced
 }
 
 #[test]
+fn the_removal_of_a_hidden_type_leaves_an_evicted_string_to_the_other_site() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SET k string");
+    assert!(sites[0].evict(b"k"));
+    for (there, here) in [("SADD k a", "SADD k b"), ("DEL k; HSET k f v", "HSET k g v")] {
+        sites[1].run(there);
+        send(&mut sites, 0, false);
+        sites[0].run(here);
+    }
+    send(&mut sites, 1, false);
+    assert_eq!(sites[1].run("GET k"), "string");
+}
+
+#[test]
 fn a_site_that_has_evicted_a_key_leaves_its_time_to_live_to_the_others() {
     let mut sites = evicted();
     sites[1].run("EXPIREAT {k}a 4000000000");
