@@ -45,6 +45,8 @@ pub(super) struct Follower {
     pub master: PeerMaster,
     pub own: OwnMasters,
     pub aside: Aside,
+    /// Since when slots are behind. It outlasts a run, which may be shorter than the wait for other sites.
+    pub behind_since: Option<Instant>,
     /// The history of the stream, the offset from which it is to be kept, and that up to which it was applied.
     position: Option<(String, u64, u64)>,
     /// The next offsets to keep, and when each was applied. Small steps let the source reuse the memory of its backlog. They outlast a run,
@@ -62,7 +64,6 @@ pub(super) struct Run {
     pub own: Vec<State>,
     targets: Vec<Target>,
     pub behind: Vec<SlotSet>,
-    pub behind_since: Option<Instant>,
     /// How many slots one request for copies names.
     pub width: usize,
     /// How many such requests are on their way at a time.
@@ -81,6 +82,7 @@ pub(super) async fn keep(source: Arc<Source>, shard: u16) {
         master,
         own,
         aside: Aside::default(),
+        behind_since: None,
         position: None,
         trail: Samples::default(),
         rest: RETRY.0,
@@ -140,7 +142,6 @@ impl Follower {
             own,
             targets,
             behind,
-            behind_since: None,
             width: super::merge::WIDTHS.1,
             depth: 1,
             merged: 0,
@@ -221,6 +222,7 @@ impl Follower {
                 (has_compared && behind == 0).then(|| samples.take(|(end, _)| *end <= applied)).flatten();
             self.show(&run, &terms, behind, reached.map(|(_, reached)| reached));
             if has_compared {
+                self.behind_since = self.behind_since.filter(|_| behind > 0);
                 self.aside.keep(&run.behind);
                 let problem = self.aside.problem(self.source.name()).map(Error::Sites);
                 self.source.link.problems.note(Part::Copy(self.shard), problem.as_ref());

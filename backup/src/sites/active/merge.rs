@@ -27,10 +27,11 @@ impl Follower {
     /// After a failure one slot is asked for at a time. If that fails, too, it is put aside.
     pub(super) async fn merge(&mut self, run: &mut Run) -> bool {
         let (link, began) = (Arc::clone(&self.source.link), Instant::now());
-        let is_behind = !run.behind.iter().all(SlotSet::is_empty);
-        run.behind_since = is_behind.then(|| run.behind_since.unwrap_or(began));
-        let waits = |since| !may_merge(&lock(&self.source.preferred), since, began);
-        if self.source.may_evict.load(Relaxed) && run.behind_since.is_some_and(waits) {
+        if run.behind.iter().all(SlotSet::is_empty) {
+            return false;
+        }
+        let since = *self.behind_since.get_or_insert(began);
+        if self.source.may_evict.load(Relaxed) && !may_merge(&lock(&self.source.preferred), since, began) {
             return false;
         }
         let chosen = self.aside.choose(&run.behind, run.width * run.depth, began);

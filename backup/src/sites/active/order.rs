@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 /// For how long a site that fails is waited for. After a partition, not all are reached again at the same moment.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// For how long any site is waited for. Its new writes may need the very ones that are missing.
+const LONGEST: Duration = Duration::from_secs(300);
+
 /// Another site, which is not known to evict.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Preferred {
@@ -18,7 +21,9 @@ pub(super) struct Preferred {
 
 /// Whether a site that evicts may fill a gap that was noticed at `since`.
 pub(super) fn may_merge(preferred: &[Preferred], since: Instant, now: Instant) -> bool {
-    preferred.iter().all(|site| site.reached >= Some(since) || (site.fails && now >= since + PATIENCE))
+    preferred
+        .iter()
+        .all(|site| site.reached >= Some(since) || now >= since + if site.fails { PATIENCE } else { LONGEST })
 }
 
 #[cfg(test)]
@@ -26,11 +31,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_waits_for_the_sites_that_keep_all_unless_they_fail_for_long() {
+    fn a_gap_waits_for_the_sites_that_keep_all_but_not_for_ever() {
         let [before, since, later] = [0, 1, 3].map(|times| Instant::now() + times * PATIENCE);
         let may = |reached, fails, now| may_merge(&[Preferred { reached, fails }], since, now);
         assert!(may_merge(&[], since, since) && may(Some(since), false, since));
         assert!(!may(None, false, later) && !may(Some(before), false, later));
+        assert!(may(None, false, since + LONGEST));
         assert!(!may(Some(before), true, since) && may(Some(before), true, later));
     }
 }
