@@ -34,6 +34,10 @@ programs: # what the sample needs locally: the operator without the client of Ku
 build: ## Build the programs, optimised
 	cargo build --release --locked --bins
 
+.PHONY: dist
+dist: ## Build the programs as they are shipped, in target/dist: node and proxy by the profile of a recorded load
+	scripts/pgo --e2e
+
 .PHONY: package
 package: ## Make tarballs, a Debian package and the Helm chart, in target/package
 	@scripts/package
@@ -64,7 +68,7 @@ kind-down: ## Delete the kind cluster
 
 .PHONY: images
 images: ## Build the images, and load them into the kind cluster if there is one
-	@KV_PROFILE=release e2e/kind/images
+	@KV_PROFILE=$${KV_PROFILE:-dist} e2e/kind/images
 
 ##@ Check
 
@@ -149,14 +153,15 @@ fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (
 	scripts/fuzz
 
 .PHONY: bench
-bench: build ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in some minutes, print only)
+bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
+bench: dist ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in some minutes, print only)
 	eval "$$(scripts/tools $(TOOLS) jq)"
 	KV_PEER=$$(scripts/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/performance.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench-proxy $(BIN))
-	$(if $(QUICK),,$(MAKE) bench-active-active bench-tiering)
+	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-tiering)
 
 .PHONY: bench-proxy
 bench-proxy: build ## Measure the proxy beside Envoy (KV_ENVOY) and predixy (KV_PREDIXY); the output is for docs/performance.md
