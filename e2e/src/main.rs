@@ -223,12 +223,12 @@ enum Bench {
         #[arg(long, default_value_t = 1200)]
         seconds: usize,
     },
-    /// One node beside Valkey (KV_PEER: the path of its server).
+    /// One node and one shard beside Valkey (KV_PEER: the path of its server) and Redis (KV_PEER_REDIS, optional).
     Peer {
-        /// Only rows whose name contains this, in any case; `commands` is the table of commands.
+        /// Only rows whose name contains this, in any case; or one table: bare, commands, deployed, waiting, loading, others.
         #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
         rows: String,
-        /// Pairs of runs of each row, half as many of the long ones [default: 5, quick 2]
+        /// Turns of each server in a row; a fifth as many in the table `others` [default: 5, quick 2]
         #[arg(long)]
         rounds: Option<usize>,
         /// Do less, in some minutes.
@@ -340,16 +340,20 @@ async fn bench(what: Bench) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints the section of the document as it writes it.
+/// Prints the section of the document as it writes it, also if some rows have failed.
 fn compare(rows: &str, rounds: usize, scale: Scale, document: Option<&Path>) -> Result<(), String> {
     let bench = peer::Bench::find(scale).map_err(|error| error.to_string())?;
-    let measured = bench.run(rows, rounds).map_err(|error| error.to_string())?;
-    let section = bench.section(&measured);
+    let report = bench.report(rows, rounds).map_err(|error| error.to_string())?;
+    let section = report.section();
     println!("{section}");
-    let Some(path) = document else { return Ok(()) };
+    document.map_or(Ok(()), |path| write_section(path, &section))?;
+    report.complete().map_err(|error| error.to_string())
+}
+
+fn write_section(path: &Path, section: &str) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
-    let text = peer::table::replace(&text, &section).map_err(|error| failed(&error))?;
+    let text = peer::table::replace(&text, section).map_err(|error| failed(&error))?;
     std::fs::write(path, text).map_err(|error| failed(&error))
 }
 

@@ -1,13 +1,19 @@
 //! Commands of every group: how many requests a server answers in a second of its own processor time.
 
+use super::floor::Floor;
+use super::link::encode_line;
+use super::report::Report;
 use super::servers::{Program, Server};
 use super::table::{Goal, Row, Unit};
-use super::throughput::Load;
-use super::{Bench, Scale, Scenario, client};
+use super::throughput::{Load, Target};
+use super::{Bench, Scale, client, fill};
 use crate::cluster::Result;
 
 /// Requests that a connection sends at once.
 pub const PIPELINE: usize = 16;
+
+/// Bytes of a large string.
+const LARGE: usize = 10_000;
 
 /// Reads a key.
 const READ: &str = "return redis.call('get', KEYS[1])";
@@ -20,10 +26,12 @@ const LIMIT: &str = "local count = redis.call('incr', KEYS[1]) \
                      return {count, redis.call('pttl', KEYS[1])}";
 
 /// What a server holds when the requests begin. `key:#` stands for many keys, and `e:#` for many elements of the key `key`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Data {
     /// Strings of 64 bytes at `key:#`.
     Strings,
+    /// Two million of them.
+    Many,
     /// Strings of 10 kB at `key:#`.
     Large,
     /// Hashes with ten fields at `key:#`.
@@ -51,9 +59,17 @@ impl Data {
     fn count(self, scale: Scale) -> usize {
         match self {
             Self::Large => scale.served_keys / 100,
+            Self::Many => scale.keys,
             Self::List | Self::Sorted => scale.elements,
             _ => scale.served_keys,
         }
+    }
+
+    /// Starts a server that holds it.
+    fn server(self, program: &Program, scale: Scale) -> Result<Server> {
+        let (server, count) = (Server::start(program)?, self.count(scale));
+        fill::with(&mut server.link()?, count, |number, out| encode_line(&self.command(number, count), out))?;
+        Ok(server)
     }
 
     /// The command that adds the key or element with this number.
@@ -62,8 +78,8 @@ impl Data {
         let ten = |pair: fn(usize) -> String| (0..10).map(pair).collect::<Vec<_>>().join(" ");
         let degrees = |base: f64, steps: usize| base + steps as f64 / 1000.0;
         match self {
-            Self::Strings => format!("SET {key} {}", client::value(64)),
-            Self::Large => format!("SET {key} {}", client::value(10_000)),
+            Self::Strings | Self::Many => format!("SET {key} {}", client::value(64)),
+            Self::Large => format!("SET {key} {}", client::value(LARGE)),
             Self::Hashes => {
                 format!("HSET {key} {}", ten(|field| format!("field{field} {}", 1_000_000 + field)))
             }
@@ -86,11 +102,22 @@ impl Data {
     }
 }
 
+/// What a request does to the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    /// The next row can use the same servers.
+    Reads,
+    Writes,
+    /// It removes a key or an element. All turns together remove one in so many at most.
+    Removes(usize),
+}
+
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Command {
+struct Command {
     name: &'static str,
     data: Data,
+    effect: Effect,
     /// The words of the request. `#` is a random number, and [`word`] has the other abbreviations.
     request: &'static str,
     /// About how many GETs the request costs. A run has so many times fewer requests.
@@ -100,32 +127,40 @@ pub(super) struct Command {
 }
 
 /// All that are measured.
-pub(super) fn all() -> Vec<Command> {
-    use Data::{Hash, Hashes, Large, List, Places, Rankings, Set, Sketch, Sorted, Stream, Strings};
-    let row = |name, data, request, cost| Command { name, data, request, cost, goal: 1.0 };
+fn all() -> Vec<Command> {
+    use Data::{Hash, Hashes, Large, List, Many, Places, Rankings, Set, Sketch, Sorted, Stream, Strings};
+    let row =
+        |name, data, request, cost| Command { name, data, request, cost, effect: Effect::Reads, goal: 1.0 };
+    let write =
+        |name, data, request, cost| Command { effect: Effect::Writes, ..row(name, data, request, cost) };
+    let remove = |name, data, request, one_in| Command {
+        effect: Effect::Removes(one_in),
+        ..row(name, data, request, 1)
+    };
     let ahead = |goal, command| Command { goal, ..command };
     vec![
-        row("`SET` with `EX`", Strings, "SET key:# $64 EX 1000", 1),
-        row("`SET` of 10 kB", Large, "SET key:# $10000", 8),
+        write("`SET` with `EX`", Strings, "SET key:# $64 EX 1000", 1),
+        write("`SET` of 10 kB", Large, "SET key:# $10000", 8),
         row("`GET` of 10 kB", Large, "GET key:#", 8),
         row("`MGET` of 10 keys", Strings, "MGET $keys", 4),
-        row("`MSET` of 10 keys", Strings, "MSET $pairs", 4),
-        row("`INCR`", Strings, "INCR counter:#", 1),
-        row("`APPEND` of 8 bytes", Strings, "APPEND key:# $8", 1),
-        row("`EXPIRE`", Strings, "EXPIRE key:# 1000", 1),
+        write("`MSET` of 10 keys", Strings, "MSET $pairs", 4),
+        write("`INCR`", Strings, "INCR counter:#", 1),
+        write("`APPEND` of 8 bytes", Strings, "APPEND key:# $8", 1),
+        write("`EXPIRE`", Strings, "EXPIRE key:# 1000", 1),
+        remove("`DEL` of up to a quarter of 2M keys", Many, "DEL key:#", 4),
         row("`EXISTS`", Strings, "EXISTS key:#", 1),
         row("`SCAN` of 100 keys", Strings, "SCAN 0 COUNT 100", 10),
-        row("`SETBIT`", Strings, "SETBIT key:# 77 1", 1),
+        write("`SETBIT`", Strings, "SETBIT key:# 77 1", 1),
         row("`BITCOUNT` of 10 kB", Large, "BITCOUNT key:#", 2),
-        row("`PFADD`", Sketch, "PFADD key e:#", 1),
+        write("`PFADD`", Sketch, "PFADD key e:#", 1),
         row("`PFCOUNT`", Sketch, "PFCOUNT key", 1),
         row("`HGET`, 10 fields", Hashes, "HGET key:# field5", 1),
-        row("`HINCRBY`, 10 fields", Hashes, "HINCRBY key:# field5 1", 1),
+        write("`HINCRBY`, 10 fields", Hashes, "HINCRBY key:# field5 1", 1),
         row("`HGETALL`, 10 fields", Hashes, "HGETALL key:#", 3),
         row("`HGET`, 100,000 fields", Hash, "HGET key e:#", 1),
-        row("`HEXPIRE`, 100,000 fields", Hash, "HEXPIRE key 1000 FIELDS 1 e:#", 2),
-        row("`RPOP`", List, "RPOP key", 2),
-        row("`LMOVE`", List, "LMOVE key key LEFT RIGHT", 1),
+        write("`HEXPIRE`, 100,000 fields", Hash, "HEXPIRE key 1000 FIELDS 1 e:#", 2),
+        remove("`RPOP`", List, "RPOP key", 2),
+        write("`LMOVE`", List, "LMOVE key key LEFT RIGHT", 1),
         row("`LRANGE` of 100", List, "LRANGE key 0 99", 8),
         row("`SISMEMBER`", Set, "SISMEMBER key e:#", 1),
         row("`SMEMBERS` of 100", Set, "SMEMBERS small", 8),
@@ -133,8 +168,8 @@ pub(super) fn all() -> Vec<Command> {
         row("`ZRANGE WITHSCORES`, 10 members", Rankings, "ZRANGE key:# 0 -1 WITHSCORES", 3),
         row("`ZSCORE`, 1M members", Sorted, "ZSCORE key e:#", 1),
         ahead(2.5, row("`ZRANK`, 1M members", Sorted, "ZRANK key e:#", 3)),
-        row("`ZINCRBY`, 1M members", Sorted, "ZINCRBY key 1000 e:#", 5),
-        row("`ZPOPMIN` of up to a fifth of 1M members", Sorted, "ZPOPMIN key", 2),
+        write("`ZINCRBY`, 1M members", Sorted, "ZINCRBY key 1000 e:#", 5),
+        remove("`ZPOPMIN` of up to a fifth of 1M members", Sorted, "ZPOPMIN key", 5),
         row("`ZRANGE` of 100, 1M members", Sorted, "ZRANGE key 5000 5099", 8),
         ahead(3.0, row("`ZRANGE` of 1,000, 1M members", Sorted, "ZRANGE key 5000 5999", 60)),
         row(
@@ -150,12 +185,12 @@ pub(super) fn all() -> Vec<Command> {
             "GEOSEARCH key FROMLONLAT 13.1502 52.0023 BYRADIUS 155 m ASC WITHDIST",
             8,
         ),
-        row("`XADD`", Stream, "XADD key * sensor abc value 12", 2),
+        write("`XADD`", Stream, "XADD key * sensor abc value 12", 2),
         row("`XRANGE` of 10", Stream, "XRANGE key 500 + COUNT 10", 6),
         row("`PUBLISH` to nobody", Strings, "PUBLISH channel $64", 1),
         row("`EVAL` that reads a key", Strings, "EVAL $read 1 key:#", 3),
         row("`EVAL` that tries to unlock", Strings, "EVAL $unlock 1 key:# token", 3),
-        row("`EVAL` that limits a rate", Strings, "EVAL $limit 1 counter:# 60000", 4),
+        write("`EVAL` that limits a rate", Strings, "EVAL $limit 1 counter:# 60000", 4),
     ]
 }
 
@@ -173,27 +208,37 @@ fn word(word: &str) -> Vec<String> {
     }
 }
 
-impl Scenario for Command {
-    fn rows(&self) -> Vec<Row> {
-        vec![Row::new(self.name, Unit::PerSecond, Goal::Ratio(self.goal)).among_commands()]
+impl Command {
+    fn row(&self) -> Row {
+        let row = Row::new(self.name, Unit::PerSecond, Goal::Ratio(self.goal)).among_commands();
+        if matches!(self.request.split_once(' '), Some(("GET" | "SET", _))) { row.with_floor() } else { row }
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
+    /// One of so many turns.
+    fn turn(&self, scale: Scale, rounds: usize) -> Load {
+        let (keys, usual) = (self.data.count(scale), scale.requests / self.cost);
+        let requests = match self.effect {
+            Effect::Removes(one_in) => usual.min(keys / one_in / rounds),
+            Effect::Reads | Effect::Writes => usual,
+        };
+        Load { command: self.name, requests: requests.max(1), pipeline: PIPELINE, bytes: 0, keys }
     }
+}
 
-    fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
-        let server = Server::start(program)?;
-        let count = self.data.count(bench.scale);
-        client::send(&mut server.connect()?, count, |number| {
-            let mut command = redis::Cmd::new();
-            self.data.command(number, count).split(' ').for_each(|word| _ = command.arg(word));
-            command
-        })?;
-        let requests = bench.scale.requests * 2 / self.cost;
-        let load = Load { command: self.name, requests, pipeline: PIPELINE, bytes: 0, keys: count };
-        let request: Vec<String> = self.request.split(' ').flat_map(word).collect();
-        let ran = bench.generator.send(&server, &load, &request)?;
-        Ok(vec![1e6 / ran.cpu_us])
+pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
+    for commands in all().chunk_by(|one, next| one.data == next.data && one.effect == Effect::Reads) {
+        let [Command { data, .. }, ..] = commands else { continue };
+        report.attempt(&Vec::from_iter(commands.iter().map(Command::row)), |report| {
+            let servers = bench.each(|program| data.server(program, bench.scale))?;
+            let floor = Floor::start(LARGE, None)?;
+            for command in commands {
+                let load = command.turn(bench.scale, rounds);
+                let request: Vec<String> = command.request.split(' ').flat_map(word).collect();
+                report.turns(&[command.row()], rounds, &mut Target::all(&servers, &floor), |target| {
+                    Ok(vec![1e6 / bench.generator.send_to(*target, &load, &request)?.cpu_us])
+                });
+            }
+            Ok(())
+        });
     }
 }

@@ -34,10 +34,6 @@ impl Scenario for Connections {
         ]
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
-    }
-
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let count = self.count;
         allow_files(count as u64 + OTHERS)?;

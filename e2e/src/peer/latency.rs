@@ -59,6 +59,10 @@ impl Scenario for Latency {
         vec![row("p50", Goal::None), row("p99", Goal::None), row("p99.9", Goal::Ratio(1.0))]
     }
 
+    fn has_all_peers(&self) -> bool {
+        false
+    }
+
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let rate = self.rate(bench)?;
         let server = Server::start(program)?;

@@ -34,10 +34,6 @@ impl Scenario for Keys {
         vec![Row::new(name, Unit::Bytes, Goal::Value(self.goal))]
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
-    }
-
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let value = client::value(self.bytes);
         growth(program, bench.scale.keys, bench.scale.keys, |number| {
@@ -111,10 +107,6 @@ impl Scenario for Collections {
         let value = if matches!(self.kind, Kind::Hash) { " (field and value)" } else { "" };
         let name = format!("memory of an 8-byte element{value} in a {} of {size}", self.kind.name());
         vec![Row::new(name, Unit::Bytes, Goal::Ratio(0.9))]
-    }
-
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
     }
 
     fn run(&self, _: &Bench, program: &Program) -> Result<Vec<f64>> {

@@ -1,9 +1,9 @@
-//! Our node beside Valkey: throughput, memory, snapshots, latency and connections of one server process, measured in
-//! pairs (ours, the peer's, ours, the peer's ...) on one machine. The server has one core, what loads it another.
+//! Our node beside Valkey and Redis: throughput, memory, snapshots, latency and connections, measured in turns on one machine.
+//! The server has one core, what loads it another.
 //!
-//! [`stats`] and [`table`] are pure; [`servers`] starts servers, [`process`] reads what the kernel tells of them,
-//! [`client`] fills them; each of the other modules is one kind of [`Scenario`]. Clusters and faults are measured by
-//! [`crate::measure`].
+//! [`stats`], [`table`], `figures` and `page` are pure, and a [`Report`] deals out the turns. [`servers`] starts servers, and `floor`
+//! is one that does nothing. [`process`] reads what the kernel tells of them; `client`, `fill`, `link` and `tls` talk to them. Most
+//! other modules measure one kind of rows. Clusters and faults are measured by [`crate::measure`].
 
 use std::path::PathBuf;
 
@@ -19,10 +19,18 @@ mod client;
 mod commands;
 mod connections;
 mod container;
+mod deployed;
+mod figures;
+mod fill;
+mod floor;
 mod latency;
+mod link;
+mod loading;
 mod memory;
 mod moves;
+mod page;
 pub mod process;
+mod report;
 mod scale;
 pub mod servers;
 mod snapshot;
@@ -33,7 +41,11 @@ pub mod table;
 mod threads;
 pub mod throughput;
 pub mod tiering;
+mod tls;
 
+use figures::{Figures, Side};
+use page::Columns;
+pub use report::Report;
 pub use scale::Scale;
 use servers::Program;
 use table::{Measured, Row};
@@ -50,18 +62,22 @@ const ALL_CORES: [usize; 2] = [SERVER_CORE, CLIENT_CORE];
 pub struct Bench {
     ours: Program,
     peer: Program,
+    second_peer: Option<Program>,
     generator: Generator,
     scale: Scale,
 }
 
-/// One thing that is done to a server, and what it tells.
+/// A [`Scenario`] gets one turn for so many of the other rows.
+const LONG: usize = 5;
+
+/// Something long that is done to a new server, and what it tells.
 trait Scenario {
     /// The rows of the table that it fills.
     fn rows(&self) -> Vec<Row>;
 
-    /// How many pairs of runs to do if so many were asked for.
-    fn rounds(&self, asked: usize) -> usize {
-        asked
+    /// Whether the second peer takes part.
+    fn has_all_peers(&self) -> bool {
+        true
     }
 
     /// Does it to a new server of `program`; one value for each row.
@@ -70,7 +86,6 @@ trait Scenario {
 
 fn scenarios(scale: Scale) -> Vec<Box<dyn Scenario>> {
     let mut all: Vec<Box<dyn Scenario>> = Vec::new();
-    all.extend(throughput::all().into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
     all.extend(threads::all().into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
     all.extend(memory::keys().into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
     all.extend(memory::collections(scale).into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
@@ -79,17 +94,18 @@ fn scenarios(scale: Scale) -> Vec<Box<dyn Scenario>> {
     all.extend([false, true].map(|files| Box::new(moves::Moves::of(scale, files)) as Box<dyn Scenario>));
     all.push(Box::new(latency::Latency::default()));
     all.push(Box::new(connections::Connections::of(scale)));
-    all.extend(commands::all().into_iter().map(|one| Box::new(one) as Box<dyn Scenario>));
     all
 }
 
 impl Bench {
-    /// Our node beside the server that KV_PEER names.
+    /// Our node beside the server that KV_PEER names, and that of KV_PEER_REDIS if that is set.
     ///
     /// # Errors
     /// If one of them is missing.
     pub fn find(scale: Scale) -> Result<Self> {
-        Self::against(program()?, scale)
+        let second = std::env::var_os("KV_PEER_REDIS").filter(|path| !path.is_empty());
+        let second_peer = second.map(|path| Program::new(path.into())).transpose()?;
+        Ok(Self { second_peer, ..Self::against(program()?, scale)? })
     }
 
     /// Our node beside a server program; the load generator is the one beside that.
@@ -99,29 +115,45 @@ impl Bench {
     pub fn against(peer: PathBuf, scale: Scale) -> Result<Self> {
         let generator = Generator::beside(&peer);
         let ours = Program::new(Programs::find()?.path("kv-node"))?;
-        Ok(Self { ours, peer: Program::new(peer)?, generator, scale })
+        Ok(Self { ours, peer: Program::new(peer)?, second_peer: None, generator, scale })
     }
 
-    /// Measures the rows whose name contains `pattern`, in any case, by so many pairs of runs; the long ones take half
-    /// as many. The pattern `commands` stands for the table of commands. It blocks for minutes, and keeps this thread on the core of the clients.
+    /// Measures the rows whose name contains `pattern`, in any case, by so many turns; the table `others` gets a fifth as many. The
+    /// patterns `bare`, `commands`, `deployed`, `waiting`, `loading` and `others` stand for whole tables. It blocks for minutes, and
+    /// keeps this thread on the core of the clients. A row that fails does not end it: see [`Report::complete`].
+    ///
+    /// # Errors
+    /// If there are no two cores, or no row is so called.
+    pub fn report(&self, pattern: &str, rounds: usize) -> Result<Report> {
+        pin_to(&[CLIENT_CORE])?;
+        let peers = self.peers().map(|(_, peer)| peer.version.clone()).collect();
+        let mut report = Report::new(Columns { ours: self.ours.version.clone(), peers }, pattern);
+        let rounds = rounds.max(1);
+        for measure in [throughput::measure, commands::measure, deployed::measure, loading::measure] {
+            measure(self, rounds, &mut report);
+        }
+        for scenario in scenarios(self.scale) {
+            let mut sides = Vec::from_iter(
+                self.programs().filter(|(side, _)| *side <= Side::Peer(0) || scenario.has_all_peers()),
+            );
+            report.turns(&scenario.rows(), rounds.div_ceil(LONG), &mut sides, |program| {
+                scenario.run(self, program)
+            });
+        }
+        if report.is_empty() {
+            return Err(Error::Unexpected(format!("no row is called like {pattern:?}")));
+        }
+        Ok(report)
+    }
+
+    /// As [`Bench::report`], for the values of our node and of the first peer.
     ///
     /// # Errors
     /// If a program fails, or no row is so called.
     pub fn run(&self, pattern: &str, rounds: usize) -> Result<Vec<Measured>> {
-        pin_to(&[CLIENT_CORE])?;
-        let pattern = pattern.to_lowercase();
-        let wanted = |row: &Row| row.is_called(&pattern);
-        let mut measured = Vec::new();
-        for scenario in scenarios(self.scale) {
-            if scenario.rows().iter().any(wanted) {
-                let rows = self.pairs(scenario.as_ref(), scenario.rounds(rounds).max(1))?;
-                measured.extend(rows.into_iter().filter(|one| wanted(&one.row)));
-            }
-        }
-        if measured.is_empty() {
-            return Err(Error::Unexpected(format!("no row is called like {pattern:?}")));
-        }
-        Ok(measured)
+        let report = self.report(pattern, rounds)?;
+        report.complete()?;
+        Ok(report.figures.into_iter().map(Figures::into_pair).collect())
     }
 
     /// The section of docs/performance.md.
@@ -130,20 +162,17 @@ impl Bench {
         table::section(&table::machine(), &self.ours.version, &self.peer.version, measured)
     }
 
-    fn pairs(&self, scenario: &dyn Scenario, rounds: usize) -> Result<Vec<Measured>> {
-        let mut measured: Vec<Measured> = scenario.rows().into_iter().map(Measured::new).collect();
-        for _ in 0..rounds {
-            let ours = scenario.run(self, &self.ours)?;
-            let peers = scenario.run(self, &self.peer)?;
-            for (one, (our, peer)) in measured.iter_mut().zip(ours.into_iter().zip(peers)) {
-                one.ours.push(our);
-                one.peer.push(peer);
-            }
-        }
-        for one in &measured {
-            eprintln!("{}", one.line());
-        }
-        Ok(measured)
+    fn peers(&self) -> impl Iterator<Item = (Side, &Program)> {
+        (0..).map(Side::Peer).zip(std::iter::once(&self.peer).chain(&self.second_peer))
+    }
+
+    fn programs(&self) -> impl Iterator<Item = (Side, &Program)> {
+        std::iter::once((Side::Ours, &self.ours)).chain(self.peers())
+    }
+
+    /// What `start` makes of each program.
+    fn each<S>(&self, start: impl Fn(&Program) -> Result<S>) -> Result<Vec<(Side, S)>> {
+        self.programs().map(|(side, program)| Ok((side, start(program)?))).collect()
     }
 }
 

@@ -63,8 +63,8 @@ impl Scenario for Moves {
         ]
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
+    fn has_all_peers(&self) -> bool {
+        false
     }
 
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {

@@ -26,8 +26,35 @@ pub fn cpu_s(pid: u32) -> Result<f64> {
 /// # Errors
 /// If there is no such process.
 pub fn main_thread_cpu_s(pid: u32) -> Result<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat"))?;
-    cpu_ticks(&text).map(|ticks| ticks as f64 / TICKS).ok_or_else(|| unreadable(pid, "task/stat"))
+    let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/schedstat"))?;
+    let nanoseconds = text.split(' ').next().and_then(|field| field.parse::<f64>().ok());
+    nanoseconds.map(|time| time / 1e9).ok_or_else(|| unreadable(pid, "task/schedstat"))
+}
+
+/// The processor time of a server.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Clock {
+    /// Of all threads, and of the children that have ended. Only the children's time comes in ticks.
+    Process(u32),
+    Thread(u32),
+}
+
+impl Clock {
+    pub(super) fn of_this_thread() -> Self {
+        Self::Thread(nix::unistd::gettid().as_raw().unsigned_abs())
+    }
+
+    pub(super) fn seconds(self) -> Result<f64> {
+        let Self::Process(pid) = self else { return self.main_thread_seconds() };
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let ticks = children_ticks(&stat).ok_or_else(|| unreadable(pid, "stat"))?;
+        Ok(cpu_s(pid)? + ticks as f64 / TICKS)
+    }
+
+    pub(super) fn main_thread_seconds(self) -> Result<f64> {
+        let (Self::Process(id) | Self::Thread(id)) = self;
+        main_thread_cpu_s(id)
+    }
 }
 
 /// Resident bytes.
@@ -82,10 +109,10 @@ fn unreadable(pid: u32, file: &str) -> Error {
     Error::Unexpected(format!("cannot make sense of /proc/{pid}/{file}"))
 }
 
-/// utime + stime of /proc/PID/stat. The name, the second field, may contain spaces and parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+/// cutime + cstime of /proc/PID/stat. The name, the second field, may contain spaces and parentheses.
+fn children_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace().skip(11);
+    let mut fields = rest.split_whitespace().skip(13);
     let user: u64 = fields.next()?.parse().ok()?;
     let kernel: u64 = fields.next()?.parse().ok()?;
     user.checked_add(kernel)
@@ -103,11 +130,11 @@ mod tests {
 
     #[test]
     fn processor_time_is_found_behind_any_name() {
-        let rest = "S 1 2 3 4 5 6 7 8 9 10 120 34 0 0 20 0 4";
-        assert_eq!(cpu_ticks(&format!("42 (kv-node) {rest}")), Some(154));
-        assert_eq!(cpu_ticks(&format!("42 (a) S (b) {rest}")), Some(154));
-        assert_eq!(cpu_ticks("42 (kv-node) S 1 2"), None);
-        assert_eq!(cpu_ticks(""), None);
+        let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 120 34 20 0 4";
+        assert_eq!(children_ticks(&format!("42 (kv-node) {rest}")), Some(154));
+        assert_eq!(children_ticks(&format!("42 (a) S (b) {rest}")), Some(154));
+        assert_eq!(children_ticks("42 (kv-node) S 1 2"), None);
+        assert_eq!(children_ticks(""), None);
     }
 
     #[test]

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// How much is done in one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
-    /// Requests of a throughput run without pipelining; pipelined ones do [`Scale::PIPELINED`] times as many.
+    /// Requests of a throughput run without pipelining; pipelined ones do [`Scale::PIPELINED`] times as many. Where servers
+    /// take turns, a turn is a part of that.
     pub requests: usize,
     /// Different keys, or elements of the one collection, of requests for throughput and latency.
     pub served_keys: usize,
@@ -17,7 +18,7 @@ pub struct Scale {
     pub elements: usize,
     /// Keys of the snapshot, of 64-byte values.
     pub snapshot_keys: usize,
-    /// Keys that move from one master to another, of 1000-byte values.
+    /// Keys that move from one master to another, or are in a snapshot, of 1000-byte values.
     pub moved_keys: usize,
     /// How long the load of a snapshot is watched before it.
     pub before_snapshot: Duration,

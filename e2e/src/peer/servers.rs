@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::link::Link;
 use super::{ALL_CORES, SERVER_CORE, process};
 use crate::cluster::{Error, Result};
 
@@ -15,8 +16,8 @@ use crate::cluster::{Error, Result};
 const START_WITHIN: Duration = Duration::from_secs(120);
 /// How long a request may take before a measurement is given up.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks at whether a server serves.
-const POLL: Duration = Duration::from_millis(1);
+/// Between two looks at whether a server serves. Each takes time from a server that loads.
+const POLL: Duration = Duration::from_millis(10);
 /// Settings of every server; room for the idle connections beside those that load it.
 const SETTINGS: [&str; 10] = [
     "--bind",
@@ -163,7 +164,7 @@ impl Server {
     }
 
     fn start_in(program: &Program, folder: TempDir, settings: &[&str]) -> Result<Self> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
+        let address = loopback(free_port()?);
         let output = File::create(folder.path().join("log"))?;
         let errors = output.try_clone()?;
         let process = Process::on_cores(program.cores, &program.path, |command| {
@@ -176,9 +177,22 @@ impl Server {
 
     /// Waits until a process serves. Its output goes to the file `log` in its folder.
     pub(super) fn of(program: &Path, process: Process, folder: TempDir, address: SocketAddr) -> Result<Self> {
+        Self::once(program, process, folder, address, |server| {
+            Ok(redis::cmd("PING").exec(&mut server.connect()?)?)
+        })
+    }
+
+    /// As [`Server::of`], for a process that serves once `probe` succeeds.
+    pub(super) fn once(
+        program: &Path,
+        process: Process,
+        folder: TempDir,
+        address: SocketAddr,
+        probe: impl Fn(&Self) -> Result<()>,
+    ) -> Result<Self> {
         let log = folder.path().join("log");
         let mut server = Self { process, folder, address };
-        server.serves().map_err(|problem| {
+        server.serves(probe).map_err(|problem| {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
             failed(program, &format!("{problem}; it said: {said}"))
         })?;
@@ -197,19 +211,33 @@ impl Server {
         Ok((server, began.elapsed().as_secs_f64()))
     }
 
-    fn serves(&mut self) -> Result<()> {
+    /// Ends it, and returns a folder with its snapshot.
+    pub(super) fn into_snapshot(self) -> Result<TempDir> {
+        let mut link = self.link()?;
+        link.ask::<()>("BGSAVE")?;
+        until(&mut link, "INFO persistence", |info| info.contains("rdb_bgsave_in_progress:0"))?;
+        Ok(self.folder)
+    }
+
+    /// Starts a server on the snapshot that is in another folder.
+    pub(super) fn load(program: &Program, from: &Path, settings: &[&str]) -> Result<Self> {
+        const SNAPSHOT: &str = "dump.rdb";
+        let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
+        std::fs::hard_link(from.join(SNAPSHOT), folder.path().join(SNAPSHOT))?;
+        Self::start_in(program, folder, settings)
+    }
+
+    pub(super) fn link(&self) -> Result<Link> {
+        Ok(Link::connect(self.address, None)?)
+    }
+
+    fn serves(&mut self, probe: impl Fn(&Self) -> Result<()>) -> Result<()> {
         let deadline = Instant::now() + START_WITHIN;
         loop {
-            let last = match self.connect() {
-                Ok(mut connection) => match redis::cmd("PING").query::<String>(&mut connection) {
-                    Ok(_) => return Ok(()),
-                    Err(error) => error.to_string(),
-                },
-                Err(error) => error.to_string(),
-            };
+            let Err(last) = probe(self).map_err(|error| error.to_string()) else { return Ok(()) };
             self.process.runs()?;
             if Instant::now() > deadline {
-                let what = format!("a PONG from {}", self.address);
+                let what = format!("an answer from {}", self.address);
                 return Err(Error::TooLate { what, waited_s: START_WITHIN.as_secs(), last });
             }
             std::thread::sleep(POLL);
@@ -254,6 +282,37 @@ impl Server {
             }
         }
     }
+}
+
+/// Repeats a request until its reply is as wanted.
+pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let last: String = link.ask(request)?;
+        if is_wanted(&last) {
+            return Ok(());
+        }
+        if began.elapsed() > START_WITHIN {
+            let what = format!("the awaited reply to {request}");
+            return Err(Error::TooLate { what, waited_s: START_WITHIN.as_secs(), last });
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Keeps all threads of a running process on one core.
+pub(super) fn move_to(core: usize, pid: u32) -> Result<()> {
+    let output =
+        Command::new("taskset").args(["-a", "-p", "-c", &core.to_string(), &pid.to_string()]).output()?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(failed("taskset".as_ref(), &String::from_utf8_lossy(&output.stderr)))
+    }
+}
+
+pub(super) fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
 /// A port that nobody has at the moment.

@@ -1,5 +1,4 @@
-//! A snapshot while clients write as fast as they can: its memory, how long it takes, how long it holds others up; and
-//! how long it takes to load.
+//! A snapshot while clients write as fast as they can: its memory, how long it takes, how long it holds others up.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +11,7 @@ use super::servers::{Program, Server};
 use super::steal::Steal;
 use super::table::{Goal, Row, Unit};
 use super::throughput::Load;
-use super::{Bench, Scale, Scenario, client, process};
+use super::{Bench, Scale, Scenario, client, fill, process};
 use crate::cluster::{Error, Result, info_number};
 
 /// Bytes of a value.
@@ -50,17 +49,16 @@ impl Scenario for Snapshot {
             row("SETs meanwhile", Unit::PerSecond, Goal::None),
             row("longest pause", Unit::Millis, Goal::Value(5.0)),
             row("longest pause just before it", Unit::Millis, Goal::None),
-            Row::new(format!("load of a snapshot of {size}"), Unit::Seconds, Goal::Ratio(1.0 / 1.2)),
         ]
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
+    fn has_all_peers(&self) -> bool {
+        false
     }
 
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let server = Server::start(program)?;
-        client::set(&mut server.connect()?, self.keys, VALUE)?;
+        fill::strings(&server, self.keys, VALUE)?;
         server.settled_rss()?;
         // More requests than can be done: the generator is ended.
         let load =
@@ -76,10 +74,9 @@ impl Scenario for Snapshot {
         let before = during(&probes, saved.began - bench.scale.before_snapshot / 2, saved.began - PROBE);
         let meanwhile = during(&probes, saved.began, saved.ended);
         let longest = |probes: &[Probe]| steal.times(probes).into_iter().fold(0.0, f64::max);
-        let (_, load_s) = server.restart(program)?;
         let duration_s = (saved.ended - saved.began).as_secs_f64();
         let sets = (saved.commands - meanwhile.len() as f64) / duration_s;
-        Ok(vec![saved.extra_mb, duration_s, sets, longest(&meanwhile), longest(&before), load_s])
+        Ok(vec![saved.extra_mb, duration_s, sets, longest(&meanwhile), longest(&before)])
     }
 }
 

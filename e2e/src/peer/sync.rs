@@ -12,7 +12,7 @@ use super::latency::Schedule;
 use super::servers::{Program, Server};
 use super::stats::percentile;
 use super::table::{Goal, Row, Unit};
-use super::{Bench, Scale, Scenario, client, process};
+use super::{Bench, Scale, Scenario, fill, process};
 use crate::cluster::{Error, Result};
 
 /// Bytes of a value.
@@ -53,13 +53,13 @@ impl Scenario for FullSync {
         ]
     }
 
-    fn rounds(&self, asked: usize) -> usize {
-        asked.div_ceil(2)
+    fn has_all_peers(&self) -> bool {
+        false
     }
 
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let server = Server::start(program)?;
-        client::set(&mut server.connect()?, self.keys, VALUE)?;
+        fill::strings(&server, self.keys, VALUE)?;
         redis::cmd("CONFIG")
             .arg("SET")
             .arg("repl-diskless-sync-delay")

@@ -1,8 +1,7 @@
-//! The report: what was measured, as Markdown, and its place in a document.
+//! The rows of the report, and its place in a document.
 
-use std::fmt::Write as _;
-
-use super::stats::{Spread, ratio};
+use super::figures::{Figures, Side};
+use super::page::Columns;
 
 /// What begins the section in a document that this module replaces.
 const BEGIN: &str = "<!-- `make bench` writes from here -->";
@@ -31,11 +30,11 @@ pub enum Unit {
 }
 
 impl Unit {
-    fn more_is_better(self) -> bool {
+    pub(super) fn more_is_better(self) -> bool {
         matches!(self, Self::PerSecond | Self::MegabytesPerSecond | Self::Percent)
     }
 
-    fn show(self, value: f64) -> String {
+    pub(super) fn show(self, value: f64) -> String {
         match self {
             Self::PerSecond => format!("{:.0}k/s", value / 1000.0),
             Self::Micros => format!("{value:.2} µs"),
@@ -61,37 +60,72 @@ pub enum Goal {
     None,
 }
 
+/// A table of the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Group {
+    Bare,
+    Commands,
+    Deployed,
+    Waiting,
+    Loading,
+    Others,
+}
+
+impl Group {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Bare, Self::Commands, Self::Deployed, Self::Waiting, Self::Loading, Self::Others];
+
+    /// The pattern that chooses all its rows.
+    fn pattern(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// A row of the table.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// What is measured.
     pub name: String,
-    unit: Unit,
+    pub(super) unit: Unit,
     goal: Goal,
-    /// Whether it belongs to the table of commands.
-    is_command: bool,
+    pub(super) group: Group,
+    has_floor: bool,
 }
 
 impl Row {
     /// A row.
     #[must_use]
     pub fn new(name: impl Into<String>, unit: Unit, goal: Goal) -> Self {
-        Self { name: name.into(), unit, goal, is_command: false }
+        Self { name: name.into(), unit, goal, group: Group::Others, has_floor: false }
     }
 
     /// This row, in the table of commands.
     #[must_use]
     pub fn among_commands(self) -> Self {
-        Self { is_command: true, ..self }
+        self.among(Group::Commands)
+    }
+
+    pub(super) fn among(self, group: Group) -> Self {
+        Self { group, ..self }
+    }
+
+    /// This row, which is of processor time, with the floor beside it.
+    pub(super) fn with_floor(self) -> Self {
+        Self { has_floor: true, ..self }
+    }
+
+    /// Whether it has a cell for this side.
+    pub(super) fn has(&self, side: Side) -> bool {
+        side != Side::Floor || self.has_floor
     }
 
     /// Whether a pattern in lower case asks for this row.
     #[must_use]
     pub fn is_called(&self, pattern: &str) -> bool {
-        self.name.to_lowercase().contains(pattern) || (self.is_command && pattern == "commands")
+        self.name.to_lowercase().contains(pattern) || self.group.pattern() == pattern
     }
 
-    fn goal(&self) -> String {
+    pub(super) fn goal(&self) -> String {
         let sign = if self.unit.more_is_better() { '≥' } else { '≤' };
         match self.goal {
             Goal::Ratio(goal) => format!("{sign} {}", times(goal)),
@@ -100,7 +134,7 @@ impl Row {
         }
     }
 
-    fn reached(&self, ours: f64, ratio: Option<f64>) -> &'static str {
+    pub(super) fn reached(&self, ours: f64, ratio: Option<f64>) -> &'static str {
         let (got, goal) = match self.goal {
             Goal::Ratio(goal) => (ratio, goal),
             Goal::Value(goal) => (Some(ours), goal),
@@ -114,7 +148,7 @@ impl Row {
     }
 }
 
-fn times(ratio: f64) -> String {
+pub(super) fn times(ratio: f64) -> String {
     format!("{ratio:.2} ×")
 }
 
@@ -136,81 +170,17 @@ impl Measured {
         Self { row, ours: Vec::new(), peer: Vec::new() }
     }
 
-    fn ratio(&self) -> Option<f64> {
-        ratio(Spread::of(&self.ours).median, Spread::of(&self.peer).median)
-    }
-
-    fn cell(&self, values: &[f64]) -> String {
-        let spread = Spread::of(values);
-        let median = self.row.unit.show(spread.median);
-        match values.len() {
-            0 | 1 => median,
-            _ => {
-                format!("{median} ({} to {})", self.row.unit.show(spread.min), self.row.unit.show(spread.max))
-            }
-        }
-    }
-
-    /// Its line of the document.
-    fn figures(&self) -> String {
-        let ratio = self.ratio().map(times).unwrap_or_default();
-        format!("| {} | {} | {} | {ratio} |", self.row.name, self.cell(&self.ours), self.cell(&self.peer))
-    }
-
     /// Its line for whoever runs the benchmark: the figures, the goal, and whether it was reached.
     #[must_use]
     pub fn line(&self) -> String {
-        let reached = self.row.reached(Spread::of(&self.ours).median, self.ratio());
-        format!("{} {} | {reached} |", self.figures(), self.row.goal())
+        Columns::pair("", "").progress(&Figures::of_pair(self))
     }
 }
 
 /// The section of the document: on which machine what was measured, and the table.
 #[must_use]
 pub fn section(machine: &str, ours: &str, peer: &str, measured: &[Measured]) -> String {
-    let runs = measured.iter().map(|one| one.ours.len());
-    let (least, most) = (runs.clone().min().unwrap_or(0), runs.max().unwrap_or(0));
-    let runs = if least == most { format!("{most}") } else { format!("{least} to {most}") };
-    let mut text = format!(
-        "## One node beside {}\n\n\
-         `make bench` measured this on {machine}, with the server on core {} and its clients on core {}. Both servers are \
-         optimised builds, and take turns. A cell has the median of {runs} runs, and their range. The ratio is the first \
-         median divided by the second.\n\n\
-         Throughput is for {} connections and 100,000 keys with 64-byte values, or one collection of 8-byte elements. CPU time \
-         is per request; it says more than the rate where the clients' core is the limit.\n\n\
-         | | {ours} | {peer} | ratio |\n|---|---|---|---|\n",
-        peer.split(' ').next().unwrap_or(peer),
-        super::SERVER_CORE,
-        super::CLIENT_CORE,
-        super::throughput::CONNECTIONS,
-    );
-    let (commands, others): (Vec<_>, Vec<_>) = measured.iter().partition(|one| one.row.is_command);
-    for one in others {
-        let _ = writeln!(text, "{}", one.figures());
-    }
-    if !commands.is_empty() {
-        text.push_str(&table_of_commands(ours, peer, &commands));
-    }
-    text
-}
-
-fn table_of_commands(ours: &str, peer: &str, commands: &[&Measured]) -> String {
-    let ratios: Vec<f64> = commands.iter().filter_map(|one| one.ratio()).collect();
-    let Spread { median, min, .. } = Spread::of(&ratios);
-    let mut text = format!(
-        "\n### Commands\n\n\
-         Requests that a server answers in a second of its own processor time, at pipeline {}. Keys and elements are drawn at random \
-         from 100,000 unless the row says otherwise. The median of the {} ratios is {}, the lowest {}.\n\n\
-         | | {ours} | {peer} | ratio |\n|---|---|---|---|\n",
-        super::commands::PIPELINE,
-        ratios.len(),
-        times(median),
-        times(min),
-    );
-    for one in commands {
-        let _ = writeln!(text, "{}", one.figures());
-    }
-    text
+    Columns::pair(ours, peer).section(machine, &Vec::from_iter(measured.iter().map(Figures::of_pair)))
 }
 
 /// `document` with `section` in the place of the marked one.
@@ -247,6 +217,7 @@ fn describe(cpu: &str, memory: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::stats::ratio;
 
     fn measured(unit: Unit, goal: Goal, ours: &[f64], peer: &[f64]) -> String {
         Measured { row: Row::new("x", unit, goal), ours: ours.to_vec(), peer: peer.to_vec() }.line()

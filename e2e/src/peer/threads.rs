@@ -5,7 +5,7 @@
 
 use super::servers::{Program, Server};
 use super::table::{Goal, Row, Unit};
-use super::throughput::Load;
+use super::throughput::{Load, pipelining};
 use super::{Bench, Scenario, client};
 use crate::cluster::Result;
 
@@ -22,9 +22,7 @@ pub(super) fn all() -> Vec<Threads> {
 
 impl Scenario for Threads {
     fn rows(&self) -> Vec<Row> {
-        let how =
-            if self.pipeline == 1 { "no pipelining".into() } else { format!("pipeline {}", self.pipeline) };
-        let name = format!("SET, {how}, io-threads {}", self.count);
+        let name = format!("SET, {}, io-threads {}", pipelining(self.pipeline), self.count);
         vec![
             Row::new(format!("{name}: data thread's CPU time"), Unit::Micros, Goal::None),
             Row::new(format!("{name}: CPU time of all threads"), Unit::Micros, Goal::Ratio(1.0)),
@@ -33,7 +31,9 @@ impl Scenario for Threads {
 
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let server = Server::start(&program.threaded(self.count))?;
-        let load = Load::strings("SET", self.pipeline, bench.scale);
+        let turn = Load::turn("SET", self.pipeline, bench.scale);
+        // Valkey wakes its threads only under a load that lasts.
+        let load = Load { requests: turn.requests * 5, ..turn };
         client::set(&mut server.connect()?, load.keys, load.bytes)?;
         let ran = bench.generator.run(&server, &load)?;
         Ok(vec![ran.main_us, ran.cpu_us])

@@ -3,9 +3,13 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::servers::{Process, Program, Server, on_cores};
-use super::table::{Goal, Row, Unit};
-use super::{Bench, CLIENT_CORE, Scale, Scenario, client, process};
+use super::figures::Side;
+use super::floor::Floor;
+use super::process::Clock;
+use super::report::Report;
+use super::servers::{Process, Server, on_cores};
+use super::table::{Goal, Group, Row, Unit};
+use super::{Bench, CLIENT_CORE, Scale, fill};
 use crate::cluster::{Error, Result};
 
 /// Connections of a run.
@@ -18,6 +22,25 @@ const ELEMENT: usize = 8;
 /// A load generator.
 #[derive(Clone, Debug)]
 pub struct Generator(PathBuf);
+
+/// A server to load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target {
+    pub address: SocketAddr,
+    pub clock: Clock,
+}
+
+impl Target {
+    pub(super) fn process(address: SocketAddr, pid: u32) -> Self {
+        Self { address, clock: Clock::Process(pid) }
+    }
+
+    pub(super) fn all(servers: &[(Side, Server)], floor: &Floor) -> Vec<(Side, Self)> {
+        let servers =
+            servers.iter().map(|(side, server)| (*side, Self::process(server.address, server.pid())));
+        servers.chain([(Side::Floor, floor.target)]).collect()
+    }
+}
 
 /// What a generator is to do.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +63,12 @@ impl Load {
     pub fn strings(command: &'static str, pipeline: usize, scale: Scale) -> Self {
         let requests = scale.requests * if pipeline == 1 { 1 } else { Scale::PIPELINED };
         Self { command, requests, pipeline, bytes: STRING, keys: scale.served_keys }
+    }
+
+    /// As [`Load::strings`], for some tenths of a second.
+    pub(super) fn turn(command: &'static str, pipeline: usize, scale: Scale) -> Self {
+        let requests = if pipeline == 1 { scale.requests / 10 } else { scale.requests };
+        Self { requests, ..Self::strings(command, pipeline, scale) }
     }
 
     /// The requests that are sent: the generator knows whole pipelines only.
@@ -100,20 +129,25 @@ impl Generator {
     /// # Errors
     /// Also if the server answers with an error.
     pub fn send(&self, server: &Server, load: &Load, request: &[String]) -> Result<Ran> {
-        self.send_to(server.address, server.pid(), load, request)
+        self.send_to(Target::process(server.address, server.pid()), load, request)
     }
 
     /// Like [`Generator::run`], at a server that something else has started.
     pub(super) fn run_at(&self, address: SocketAddr, pid: u32, load: &Load) -> Result<Ran> {
-        self.send_to(address, pid, load, &load.test())
+        self.send_to(Target::process(address, pid), load, &load.test())
     }
 
-    fn send_to(&self, address: SocketAddr, pid: u32, load: &Load, request: &[String]) -> Result<Ran> {
-        let (before, before_main) = (process::cpu_s(pid)?, process::main_thread_cpu_s(pid)?);
+    pub(super) fn send_to(
+        &self,
+        Target { address, clock }: Target,
+        load: &Load,
+        request: &[String],
+    ) -> Result<Ran> {
+        let (before, before_main) = (clock.seconds()?, clock.main_thread_seconds()?);
         let output =
             on_cores(&[CLIENT_CORE], &self.0).args(load.arguments(address)).args(request).output()?;
-        let cpu_s = process::cpu_s(pid)? - before;
-        let main_s = process::main_thread_cpu_s(pid)? - before_main;
+        let cpu_s = clock.seconds()? - before;
+        let main_s = clock.main_thread_seconds()? - before_main;
         let text = String::from_utf8_lossy(&output.stdout);
         let per_s = per_second(&text).filter(|_| output.status.success()).ok_or_else(|| Error::Command {
             command: self.0.display().to_string(),
@@ -146,7 +180,7 @@ fn per_second(csv: &str) -> Option<f64> {
 }
 
 /// A command, without or with pipelining.
-pub(super) struct Throughput {
+struct Throughput {
     command: &'static str,
     pipeline: usize,
     /// How many times as fast as the peer we mean to be.
@@ -154,7 +188,7 @@ pub(super) struct Throughput {
 }
 
 /// All that are measured.
-pub(super) fn all() -> Vec<Throughput> {
+fn all() -> Vec<Throughput> {
     let strings = [(1, 1.1), (16, 1.3), (64, 1.3)]
         .into_iter()
         .flat_map(|(pipeline, goal)| ["SET", "GET"].map(|command| Throughput { command, pipeline, goal }));
@@ -167,29 +201,39 @@ impl Throughput {
     fn is_string(&self) -> bool {
         matches!(self.command, "SET" | "GET")
     }
+
+    fn rows(&self) -> [Row; 2] {
+        let name = format!("{}, {}", self.command, pipelining(self.pipeline));
+        let cpu = Row::new(format!("{name}: server's CPU time"), Unit::Micros, Goal::Ratio(1.0 / self.goal));
+        let cpu = if self.is_string() { cpu.with_floor() } else { cpu };
+        [Row::new(name, Unit::PerSecond, Goal::Ratio(self.goal)), cpu].map(|row| row.among(Group::Bare))
+    }
+
+    fn run(&self, bench: &Bench, rounds: usize, report: &mut Report) -> Result<()> {
+        let (servers, floor) = (bench.each(Server::start)?, Floor::start(STRING, None)?);
+        let mut load = Load::turn(self.command, self.pipeline, bench.scale);
+        if self.is_string() {
+            servers.iter().try_for_each(|(_, server)| fill::strings(server, load.keys, load.bytes))?;
+        } else {
+            load = Load { bytes: ELEMENT, requests: load.requests / 2, ..load };
+        }
+        report.turns(&self.rows(), rounds, &mut Target::all(&servers, &floor), |target| {
+            let ran = bench.generator.send_to(*target, &load, &load.test())?;
+            Ok(vec![ran.per_s, ran.cpu_us])
+        });
+        Ok(())
+    }
 }
 
-impl Scenario for Throughput {
-    fn rows(&self) -> Vec<Row> {
-        let name = match self.pipeline {
-            1 => format!("{}, no pipelining", self.command),
-            pipeline => format!("{}, pipeline {pipeline}", self.command),
-        };
-        let cpu = Row::new(format!("{name}: server's CPU time"), Unit::Micros, Goal::Ratio(1.0 / self.goal));
-        vec![Row::new(name, Unit::PerSecond, Goal::Ratio(self.goal)), cpu]
+pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
+    for one in all() {
+        report.attempt(&one.rows(), |report| one.run(bench, rounds, report));
     }
+}
 
-    fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
-        let server = Server::start(program)?;
-        let mut load = Load::strings(self.command, self.pipeline, bench.scale);
-        if self.is_string() {
-            client::set(&mut server.connect()?, load.keys, load.bytes)?;
-        } else {
-            load.bytes = ELEMENT;
-        }
-        let ran = bench.generator.run(&server, &load)?;
-        Ok(vec![ran.per_s, ran.cpu_us])
-    }
+/// The length of a pipeline, for the name of a row.
+pub(super) fn pipelining(pipeline: usize) -> String {
+    if pipeline == 1 { "no pipelining".into() } else { format!("pipeline {pipeline}") }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_e2e::peer::{Bench, Scale};
 
 const SCALE: Scale = Scale {
-    requests: 20_000, // whose processor time is more than a hundredth of a second
+    requests: 20_000,
     served_keys: 1000,
     keys: 20_000,
     collections: 200,
@@ -45,6 +45,7 @@ fn throughput_of_elements_is_measured() {
 #[test]
 fn commands_are_measured_on_their_data() {
     runs("geosearch", 1, "GEOSEARCH");
+    runs("`del`", 1, "DEL");
     runs("limits a rate", 1, "EVAL");
 }
 
@@ -56,7 +57,22 @@ fn memory_of_keys_and_elements_is_measured() {
 
 #[test]
 fn snapshots_are_measured() {
-    runs("snapshot", 6, "load of");
+    runs("under sets", 5, "duration");
+}
+
+#[test]
+fn loads_and_copies_to_a_replica_are_measured() {
+    runs("loading", 4, "");
+}
+
+#[test]
+fn a_deployed_shard_is_measured() {
+    runs("async, tls, proxy", 3, "");
+}
+
+#[test]
+fn writes_that_wait_for_a_replica_are_measured() {
+    runs("waiting", 3, "");
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! The data of the measurement, and a client that notes how long its requests take.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use fastrand::Rng;
 use kv_core::slot::{SlotSet, key_slot};
 use redis::Connection;
 
@@ -13,7 +12,7 @@ use super::each_shard;
 use crate::cluster::local::Local;
 use crate::cluster::{Error, Result};
 use crate::peer::stats::percentile;
-use crate::peer::{client, pin_to};
+use crate::peer::{client, fill, pin_to};
 use crate::scenario::SETTLE_WITHIN;
 
 /// Bytes of a value.
@@ -21,21 +20,6 @@ pub(super) const VALUE: usize = 1000;
 
 /// Between two requests of the prober.
 const PACE: Duration = Duration::from_micros(200);
-
-/// A value of random words out of a thousand, which can be compressed about as well as text.
-fn value(number: usize) -> Vec<u8> {
-    static WORDS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
-        let letters = |seed| Rng::with_seed(seed).u64(..).to_le_bytes().map(|byte| b'a' + byte % 26);
-        (0..1000).map(|seed| letters(seed).into_iter().skip(1).chain([b' ']).collect()).collect()
-    });
-    let words = WORDS.as_slice();
-    let (mut random, mut text) = (Rng::with_seed(number as u64), Vec::with_capacity(VALUE + 8));
-    while text.len() < VALUE {
-        text.extend_from_slice(words.get(random.usize(..words.len())).map_or(b" ", Vec::as_slice));
-    }
-    text.truncate(VALUE);
-    text
-}
 
 /// The slots and the address of each master.
 #[derive(Clone)]
@@ -63,7 +47,7 @@ impl Masters {
                 (0..keys).filter(|n| slots.contains(key_slot(client::key(*n).as_bytes()))).collect();
             client::send(&mut connection, own.len(), |at| {
                 let number = own.get(at).copied().unwrap_or_default();
-                redis::Cmd::set(client::key(number), value(number))
+                redis::Cmd::set(client::key(number), fill::text(number, VALUE))
             })
         });
         filled.map(drop)
@@ -105,7 +89,7 @@ impl Prober {
                     connections.iter_mut().find(|(slots, _)| slots.contains(key_slot(key.as_bytes())));
                 let Some((_, connection)) = master else { continue };
                 let command = if requests.len().is_multiple_of(2) {
-                    redis::Cmd::set(&key, value(number))
+                    redis::Cmd::set(&key, fill::text(number, VALUE))
                 } else {
                     redis::Cmd::get(&key)
                 };
