@@ -69,6 +69,14 @@ impl Handle {
         unsafe { &mut (*self.0.as_ptr()).links }.get_mut(LIST).map(with).unwrap_or_default()
     }
 
+    /// Has the system map these pages now. Before Linux 5.14 it refuses, and maps each at its first use. Anybody may call this.
+    pub(super) fn populate(self, pages: Range<usize>) {
+        // SAFETY: the pages are the slab's, and keep their contents.
+        unsafe {
+            libc::madvise(self.start().add(pages.start).cast(), pages.len(), libc::MADV_POPULATE_WRITE)
+        };
+    }
+
     /// Returns the pages without blocks to the system.
     pub(super) fn purge(self) {
         let release = |pages: Range<usize>| {

@@ -15,6 +15,7 @@ mod slab;
 mod tests;
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +25,10 @@ use slab::SLAB;
 
 /// How many empty slabs keep their pages for the next class that needs a slab.
 const WARM: usize = 4;
+
+/// A class maps this part of its size in advance, if that is within these bytes.
+const AHEAD_PART: usize = 512;
+const AHEAD: Range<usize> = 16 * 1024..128 * 1024;
 
 /// The slabs of one size class.
 struct Class {
@@ -186,9 +191,31 @@ impl Heap {
             slabs.open.remove(slab);
         }
         if grown > 0 {
-            self.grown.fetch_add(grown as u64, Relaxed);
+            self.grow(slabs, class, (slab, offset), grown);
         }
         Some(slab.start().wrapping_add(offset))
+    }
+
+    /// Counts the new pages of a block. A large class maps further ones with them, which takes half the time of a fault for each.
+    #[inline(never)]
+    fn grow(
+        &self,
+        mut slabs: MutexGuard<'_, Class>,
+        class: usize,
+        (slab, offset): (Handle, usize),
+        mut grown: usize,
+    ) {
+        let ahead = slabs.live * class::size(class) / AHEAD_PART;
+        if ahead >= AHEAD.start {
+            let (pages, more) = slab.with(|slab| slab.touch_ahead(offset, ahead.min(AHEAD.end)));
+            if !slabs.unpurged.has(slab) {
+                slabs.unpurged.push(slab);
+            }
+            drop(slabs);
+            slab.populate(pages);
+            grown += more;
+        }
+        self.grown.fetch_add(grown as u64, Relaxed);
     }
 
     /// Gives a class one more slab.

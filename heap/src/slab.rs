@@ -104,14 +104,29 @@ impl Slab {
         }
         self.live += 1;
         let offset = index * self.size as usize;
+        (offset, self.touch(offset..offset + self.size as usize))
+    }
+
+    /// Counts the pages of these offsets as resident. Returns the bytes that were not.
+    #[inline(always)]
+    fn touch(&mut self, offsets: Range<usize>) -> usize {
         let mut grown = 0;
-        for page in offset >> self.page_bits..((offset + self.size as usize - 1) >> self.page_bits) + 1 {
+        for page in offsets.start >> self.page_bits..((offsets.end - 1) >> self.page_bits) + 1 {
             if !self.resident.has(page) {
                 self.resident.put(page, true);
                 grown += 1 << self.page_bits;
             }
         }
-        (offset, grown)
+        grown
+    }
+
+    /// Counts up to `ahead` bytes behind the block at `offset` as resident. Returns the offsets of their pages and the block's, and the
+    /// bytes that were not resident.
+    pub(super) fn touch_ahead(&mut self, offset: usize, ahead: usize) -> (Range<usize>, usize) {
+        let size = self.size as usize;
+        let pages =
+            offset >> self.page_bits << self.page_bits..(offset + size + ahead).min(self.capacity() * size);
+        (pages.clone(), self.touch(pages))
     }
 
     /// Frees the block at an offset.

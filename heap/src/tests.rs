@@ -83,3 +83,17 @@ fn moving_what_the_plan_names_fills_the_holes() {
     assert!(moved < 40_000 - blocks.len(), "no more moves than holes");
     assert!(heap.plan().slabs.is_empty());
 }
+
+#[test]
+fn pages_that_are_mapped_in_advance_are_few_and_are_returned() {
+    const SIZE: usize = 4096;
+    let heap = Heap::new();
+    let resident = || lock(&heap.classes[class::of(SIZE)]).open.first().unwrap().with(|slab| slab.resident());
+    let mut blocks: Vec<_> = (0..16 * SLAB / SIZE).map(|_| Block::new(&heap, SIZE, 1, 7)).collect();
+    blocks.push(Block::new(&heap, SIZE, 1, 7));
+    let page = chunk::page_size();
+    assert!((32 * 1024..=40 * 1024 + page).contains(&resident()), "{}", resident());
+    assert_eq!(heap.grown(), (16 * SLAB + resident()) as u64);
+    heap.purge().for_each(drop);
+    assert_eq!(resident(), page);
+}

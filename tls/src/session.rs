@@ -1,6 +1,6 @@
 //! TLS on a socket that never blocks. The caller owns the socket, and waits for its events.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 
 use rustls::Connection;
 
@@ -73,7 +73,7 @@ impl Session {
     /// If the connection has failed.
     pub fn flush(&mut self, socket: &mut impl Write) -> io::Result<bool> {
         while self.has_unsent() {
-            match self.0.write_tls(socket) {
+            match self.0.write_tls(&mut Sender(socket)) {
                 Ok(1..) => {}
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Err(error) => match error.kind() {
@@ -90,5 +90,22 @@ impl Session {
     pub fn close(&mut self, socket: &mut impl Write) {
         self.0.send_close_notify();
         let _ = self.flush(socket);
+    }
+}
+
+/// Writes a single record by `send`, which passes less of the kernel than `writev`.
+struct Sender<'a, W>(&'a mut W);
+
+impl<W: Write> Write for Sender<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
+        if let [only] = records { self.0.write(only) } else { self.0.write_vectored(records) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
     }
 }

@@ -67,11 +67,11 @@ crate::commands! { DataHandler, List;
         summary: "Returns the index of matching elements in a list.",
         usage: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", since: "6.0.6",
         complexity: "O(N) for a list of N elements.";
-    "lmove" 5 [WRITE DENYOOM] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
+    "lmove" 5 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns an element after popping it from one list and pushing it to another. Deletes the list if the last element was moved.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
-    "rpoplpush" 3 [WRITE DENYOOM] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
+    "rpoplpush" 3 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns the last element of a list after removing and pushing it to another list. Deletes the list if the last element was popped.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";

@@ -224,6 +224,29 @@ impl Db {
         self.change(seen, slot, |table, watch| table.reserve(watch, keys));
     }
 
+    /// Adds keys with their strings for as long as [`Page::fill`] takes them. Returns how many.
+    pub(super) fn fill<'k>(
+        &mut self,
+        seen: Seen<'_>,
+        slot: Slot,
+        strings: impl Iterator<Item = (&'k [u8], &'k [u8], Meta)>,
+    ) -> usize {
+        let fill = |table: &mut SlotTable, watch: &mut Watch<'_>| {
+            strings.map_while(|(key, bytes, meta)| table.fill(watch, key, bytes, meta)).count()
+        };
+        self.change(seen, slot, fill).unwrap_or(0)
+    }
+
+    /// A page that the observer has seen, for a change that alters no total.
+    #[inline]
+    fn seen_page(&mut self, seen: Seen<'_>, slot: Slot, place: Place) -> Option<&mut Page> {
+        let Seen { db, version, observer } = seen;
+        let group = self.groups.get_mut(usize::from(slot) / GROUP)?.as_mut()?;
+        let page = group.get_mut(usize::from(slot) % GROUP)?.page_mut(place.page)?;
+        Watch { db, slot, version, observer, hasher: &self.hasher }.before(page);
+        Some(page)
+    }
+
     /// Gives a long string new bytes in the block that it has. Returns false, and changes nothing, if the entry is no such
     /// string, or if more than its bytes would change.
     pub(super) fn refill(
@@ -244,7 +267,7 @@ impl Db {
                 == Some(Some(true))
     }
 
-    /// Like [`Db::refill`], for a string within its page. No total changes, so none is updated.
+    /// Like [`Db::refill`], for a string within its page.
     #[inline]
     pub(super) fn refill_page(
         &mut self,
@@ -254,13 +277,7 @@ impl Db {
         (key, bytes): (&[u8], &[u8]),
         meta: Meta,
     ) -> bool {
-        let Seen { db, version, observer } = seen;
-        let group = self.groups.get_mut(usize::from(slot) / GROUP).and_then(Option::as_mut);
-        let page = group.and_then(|group| group.get_mut(usize::from(slot) % GROUP)?.page_mut(place.page));
-        page.is_some_and(|page| {
-            Watch { db, slot, version, observer, hasher: &self.hasher }.before(page);
-            page.refill(place.index, key, bytes, meta)
-        })
+        self.seen_page(seen, slot, place).is_some_and(|page| page.refill(place.index, key, bytes, meta))
     }
 
     /// See [`super::Page::patch`].
@@ -331,13 +348,7 @@ impl Db {
         place: Place,
         dot: kv_crdt::Dot,
     ) -> bool {
-        let Seen { db, version, observer } = seen;
-        let group = self.groups.get_mut(usize::from(slot) / GROUP).and_then(Option::as_mut);
-        let page = group.and_then(|group| group.get_mut(usize::from(slot) % GROUP)?.page_mut(place.page));
-        page.is_some_and(|page| {
-            Watch { db, slot, version, observer, hasher: &self.hasher }.before(page);
-            page.replace_dot(place.index, dot)
-        })
+        self.seen_page(seen, slot, place).is_some_and(|page| page.replace_dot(place.index, dot))
     }
 
     /// See [`Page::set_dot`].

@@ -18,7 +18,7 @@ use super::value::{Value, ValueRef};
 /// Longer keys are stored beside the page.
 pub(super) const KEY_MAX: usize = 512;
 /// Longer strings are stored beside the page.
-pub(super) const STRING_MAX: usize = 512;
+pub(crate) const STRING_MAX: usize = 512;
 
 /// Flag: the lengths take two bytes each.
 const WIDE: u8 = 1;

@@ -2,45 +2,61 @@
 
 use kv_core::slot::Slot;
 
-use super::entry::{Head, KEY_MAX, Meta, STRING_MAX};
+use super::entry::{Head, KEY_MAX, Meta};
 use super::page::{NewValue, Room};
 use super::value::Value;
-use super::{At, Keyspace, Usage, address_of};
+use super::{At, Keyspace, Tracking, Usage, address_of};
 
 /// A key that is about to be loaded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Coming<'a> {
     pub(crate) key: &'a [u8],
-    /// The length of its string, or of its stub; `None` for any other value.
-    pub(crate) len: Option<usize>,
+    /// Its string or its stub, of at most [`STRING_MAX`](super::STRING_MAX) bytes; `None` for any other value.
+    pub(crate) value: Option<&'a [u8]>,
     pub(crate) expire_at: u64,
     pub(crate) usage: Option<Usage>,
 }
 
 impl Coming<'_> {
-    fn room(self, access: Option<u32>) -> Room {
-        let (key, meta) =
-            (Some(self.key).filter(|key| key.len() <= KEY_MAX), Meta { expire_at: self.expire_at, access });
-        Room::of(&match key.zip(self.len.filter(|len| *len <= STRING_MAX)) {
-            Some((key, len)) => Head::string(key, len, false, meta),
+    fn meta(self, tracking: Tracking, now: u64) -> Meta {
+        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now) }
+    }
+
+    fn room(self, meta: Meta) -> Room {
+        let key = Some(self.key).filter(|key| key.len() <= KEY_MAX);
+        Room::of(&match key.zip(self.value) {
+            Some((key, value)) => Head::string(key, value.len(), false, meta),
             None => Head::object(key, 0, meta),
         })
     }
 }
 
 impl Keyspace {
-    /// Gives an empty slot the pages that these keys will fill, so that none has to grow or split. The keys must be loaded next.
-    pub(crate) fn reserve<'a>(&mut self, at: At, slot: Slot, keys: impl Iterator<Item = Coming<'a>>) {
-        let tracking = self.tracking;
-        if self.slot_len(at.db, slot) == 0
-            && let Some((db, seen)) = self.writable(at.db)
-        {
+    /// Gives a slot the pages that these keys will fill, so that none has to grow or split. The keys must be loaded next. Returns false,
+    /// and does nothing, if the slot has keys.
+    pub(crate) fn reserve<'a>(&mut self, at: At, slot: Slot, keys: impl Iterator<Item = Coming<'a>>) -> bool {
+        let (tracking, is_empty) = (self.tracking, self.slot_len(at.db, slot) == 0);
+        if is_empty && let Some((db, seen)) = self.writable(at.db) {
             db.reserve(
                 seen,
                 slot,
-                keys.map(|coming| (coming.key, coming.room(tracking.restored(coming.usage, at.now)))),
+                keys.map(|coming| (coming.key, coming.room(coming.meta(tracking, at.now)))),
             );
         }
+        is_empty
+    }
+
+    /// Loads strings into the room that was reserved for them, and returns how many. It stops at a key that exists or has no room.
+    pub(crate) fn fill<'a>(
+        &mut self,
+        at: At,
+        slot: Slot,
+        strings: impl Iterator<Item = Coming<'a>>,
+    ) -> usize {
+        let tracking = self.tracking;
+        let strings =
+            strings.map_while(|coming| Some((coming.key, coming.value?, coming.meta(tracking, at.now))));
+        self.writable(at.db).map_or(0, |(db, seen)| db.fill(seen, slot, strings))
     }
 
     /// Sets the value of `key` as it comes from a file or from a master. The clock is not checked.

@@ -48,6 +48,7 @@ pub use compaction::Compaction;
 use db::{Address, Db, Seen};
 pub use entry::EntryRef;
 use entry::Meta;
+pub(crate) use entry::STRING_MAX;
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
@@ -384,7 +385,7 @@ impl Keyspace {
             }
         };
         let meta = Meta { expire_at, access };
-        let is_done = place.is_some_and(|place| match bytes.len() > entry::STRING_MAX {
+        let is_done = place.is_some_and(|place| match bytes.len() > STRING_MAX {
             true => db.refill(seen.again(), address.slot, place, bytes, meta),
             false => db.refill_page(seen.again(), address.slot, place, (key, bytes), meta),
         });

@@ -257,6 +257,23 @@ impl Pages {
         }
     }
 
+    /// See [`Page::fill`].
+    #[inline]
+    pub(super) fn fill(
+        &mut self,
+        owner: &mut impl Owner,
+        key: &[u8],
+        bytes: &[u8],
+        meta: Meta,
+    ) -> Option<()> {
+        let hash = owner.hash(key);
+        let page = self.page_mut(self.page_of(hash))?;
+        owner.before(page);
+        self.live_bytes += page.fill(hash.tag(), key, bytes, meta)?;
+        self.len += 1;
+        Some(())
+    }
+
     /// See [`Page::patch`].
     pub(super) fn patch(
         &mut self,

@@ -167,6 +167,12 @@ impl SlotTable {
         self.pages.reserve(watch, keys);
     }
 
+    /// See [`Page::fill`].
+    #[inline]
+    pub(super) fn fill(&mut self, watch: &mut Watch<'_>, key: &[u8], bytes: &[u8], meta: Meta) -> Option<()> {
+        self.pages.fill(watch, key, bytes, meta).map(|()| self.count_expiry(0, meta.expire_at))
+    }
+
     /// See [`Page::patch`].
     pub(super) fn patch(&mut self, watch: &mut Watch<'_>, place: Place, offset: usize, bytes: &[u8]) -> bool {
         self.pages.patch(watch, place, offset, bytes)

@@ -4,6 +4,7 @@
 //! wait once for each step. No result depends on this module.
 
 use arrayvec::ArrayVec;
+use kv_core::slot::{Slot, key_slot};
 
 use super::page::Page;
 use super::pages::{KeyHash, Pages};
@@ -48,6 +49,16 @@ impl Keyspace {
         let mut last = None;
         let addresses = self.memo.addresses().filter(|address| last.replace(*address) != Some(*address));
         entries(addresses.filter_map(|address| db.pages(address)));
+    }
+
+    /// [`key_slot`], which [`Keyspace::warm`] may have computed already.
+    #[inline]
+    #[must_use]
+    pub fn key_slot(&self, db: usize, key: &[u8]) -> Slot {
+        let noted =
+            self.memo.recall(db, key).filter(|_| self.db(db).is_some_and(|db| db.placement.is_none()));
+        debug_assert!(noted.is_none_or(|noted| noted.slot == key_slot(key)));
+        noted.map_or_else(|| key_slot(key), |noted| noted.slot)
     }
 
     /// Forgets the addresses that [`Keyspace::warm`] remembered.

@@ -2,6 +2,7 @@
 
 use super::CRC;
 use super::lzf::Compressor;
+use super::source::{COMPRESSED, split_plain};
 use super::writer::{Piece, push_length};
 
 /// How snapshots are written.
@@ -66,7 +67,7 @@ fn compress(compressor: &mut Compressor, piece: &Piece) -> Vec<u8> {
     let mut packed = Vec::new();
     let mut done = 0;
     for &at in &piece.strings {
-        let Some(text) = piece.bytes.get(at..).and_then(text_at) else { continue };
+        let Some((text, rest)) = piece.bytes.get(at..).and_then(split_plain) else { continue };
         packed.clear();
         if !compressor.compress(text, &mut packed) {
             continue;
@@ -76,38 +77,8 @@ fn compress(compressor: &mut Compressor, piece: &Piece) -> Vec<u8> {
         push_length(&mut out, packed.len());
         push_length(&mut out, text.len());
         out.extend_from_slice(&packed);
-        done = at + head_len(text.len()) + text.len();
+        done = piece.bytes.len() - rest.len();
     }
     out.extend_from_slice(piece.bytes.get(done..).unwrap_or_default());
     out
-}
-
-/// The first byte of a compressed string.
-const COMPRESSED: u8 = 0xc3;
-
-/// The string that begins at the start of `bytes`, without its length.
-fn text_at(bytes: &[u8]) -> Option<&[u8]> {
-    let (&first, rest) = bytes.split_first()?;
-    let (len, text) = match first {
-        0..=0x3f => (usize::from(first), rest),
-        0x40..=0x7f => {
-            let (&low, text) = rest.split_first()?;
-            (usize::from(first & 0x3f) << 8 | usize::from(low), text)
-        }
-        0x80 => {
-            let (len, text) = rest.split_first_chunk()?;
-            (usize::try_from(u32::from_be_bytes(*len)).ok()?, text)
-        }
-        _ => return None, // of 4 GB and more: such a one is no case for a fast compression
-    };
-    text.get(..len)
-}
-
-/// Bytes that a length takes.
-fn head_len(len: usize) -> usize {
-    match len {
-        0..=0x3f => 1,
-        0x40..=0x3fff => 2,
-        _ => 5,
-    }
 }

@@ -2,14 +2,15 @@
 
 use std::collections::HashSet;
 use std::io::{self, BufRead};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kv_crdt::Dot;
 
-use super::batches::{Batches, Inserter, Properties};
+use super::batch::Properties;
+use super::batches::{Batches, Shared};
 use super::pace;
-use super::reader::{Found, NO_DISK, read_all};
+use super::reader::{Found, NO_DISK, Packing, read_all};
 use super::{Aux, Item, RdbError, RdbErrorKind};
 use crate::keyspace::{Keyspace, StoredSlots};
 
@@ -67,14 +68,14 @@ fn load_with(
     let parts = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
     let failures = parts.as_ref().map(|parts| (parts, parts.failures()));
     let (databases, stored) = (keyspace.databases(), keyspace.stored_databases());
-    let inserter = Mutex::new(Inserter::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX)));
+    let shared = Shared::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let mut prepare = Some(prepare);
     let mut prepare =
         |aux: &Aux| prepare.take().map_or(Ok(()), |prepare| prepare(aux)).map_err(RdbErrorKind::Io);
     let aux = std::thread::scope(|scope| {
-        let (batches, segments) = (Batches::new(&inserter, scope), HashSet::default());
+        let (batches, segments) = (Batches::new(&shared, scope), HashSet::default());
         let mut loader = Loader { batches, stored, began: Instant::now(), keys: 0, segments, dot: None };
-        read_all(input, parts.as_ref(), |found| match found {
+        let read = read_all(input, parts.as_ref(), &is_wanted, |found| match found {
             Found::Begin(aux) => prepare(aux),
             Found::Growing(value) => {
                 if let Some((error, _)) = failures.and_then(|(parts, before)| parts.failure_since(before)) {
@@ -88,12 +89,8 @@ fn load_with(
                 loader.dot = None;
                 if loader.begin_key(item.db)? < databases { pass(item) } else { Ok(()) }
             }
-            Found::Item(Item { db, key, content, expire_at, usage, aux }) => {
-                prepare(aux)?;
-                let properties =
-                    Properties { db: loader.begin_key(db)?, expire_at, usage, dot: loader.dot.take() };
-                loader.batches.add(key, content, properties)
-            }
+            Found::Item(item) => prepare(item.aux).and_then(|()| loader.add(item, None)),
+            Found::Packed(item, packing) => prepare(item.aux).and_then(|()| loader.add(item, Some(packing))),
             Found::Contexts(found, _) if found != databases => Err(RdbErrorKind::Unsupported(
                 "a file of an active-active site with another number of databases",
             )),
@@ -113,12 +110,13 @@ fn load_with(
             }
             Found::Cold { db, key, stub, expire_at, usage } => {
                 let properties = Properties { db: loader.begin_key(db)?, expire_at, usage, dot: None };
-                loader.batches.add_cold(key, stub, properties)
+                loader.batches.room_for(key, properties).map(|room| room.add_cold(stub))
             }
             Found::End => loader.batches.finish(),
-        })
+        });
+        read.map_err(|error| loader.batches.earlier_damage().unwrap_or(error))
     })?;
-    Ok(Loaded { keyspace: inserter.into_inner().unwrap_or_else(PoisonError::into_inner).keyspace, aux })
+    Ok(Loaded { keyspace: shared.into_keyspace(), aux })
 }
 
 fn missing_segment(number: u64, id: u64) -> RdbErrorKind {
@@ -149,6 +147,14 @@ impl Loader<'_, '_> {
             Ok(db) if db < self.stored => Ok(db),
             _ => Err(RdbErrorKind::Database(number)),
         }
+    }
+
+    #[inline]
+    fn add(&mut self, item: Item<'_>, packing: Option<Packing>) -> Result<(), RdbErrorKind> {
+        let Item { db, key, content, expire_at, usage, .. } = item;
+        let properties = Properties { db: self.begin_key(db)?, expire_at, usage, dot: self.dot.take() };
+        self.batches.room_for(key, properties)?.add(content, packing);
+        Ok(())
     }
 
     fn set_contexts(&mut self, (contexts, caught_up): StoredSlots) -> Result<(), RdbErrorKind> {

@@ -9,7 +9,7 @@
 pub(super) const TOO_SHORT: usize = 20;
 
 /// The most bytes that one compressed byte can stand for (3 bytes for 264).
-pub(super) const RATIO: u64 = 88;
+const RATIO: u64 = 88;
 
 const RUN_MAX: usize = 32;
 const COPY_MIN: usize = 3;
@@ -118,6 +118,11 @@ fn push_copy(out: &mut Vec<u8>, distance: usize, len: usize) {
         out.extend_from_slice(&[high | 7 << 5, (len - 7) as u8]);
     }
     out.push(distance as u8);
+}
+
+/// Whether so many compressed bytes can stand for a string of this length.
+pub(super) fn is_possible(packed: u64, len: u64) -> bool {
+    len <= packed.saturating_mul(RATIO) && len <= i32::MAX as u64
 }
 
 /// Appends the decompressed form of `data`, which must have `len` bytes, to `out`. If it returns `None`, `out` may

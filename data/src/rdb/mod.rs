@@ -2,6 +2,7 @@
 //!
 //! Source: `rdb.h` and `rdb.c` of Redis.
 
+mod batch;
 mod batches;
 mod blooms;
 mod cold;

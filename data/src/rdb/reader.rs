@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kv_core::id::Epoch;
 use kv_crdt::{Dot, Wire};
 
-use super::source::Source;
+use super::source::{Source, split_plain, split_string};
 use super::{
     Aux, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, blooms, fields, kind, opcode,
     packed, parted, streams,
@@ -66,24 +66,40 @@ pub fn read(
     mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut shown = u64::MAX;
-    read_all(input, None, |found| match found {
-        Found::Item(item) if item.db < shown => show(item),
-        Found::Contexts(databases, _) => {
-            shown = databases as u64;
-            Ok(())
-        }
-        Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
-        _ => Err(NO_DISK),
-    })
+    read_all(
+        input,
+        None,
+        |_| false,
+        |found| match found {
+            Found::Item(item) if item.db < shown => show(item),
+            Found::Contexts(databases, _) => {
+                shown = databases as u64;
+                Ok(())
+            }
+            Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
+            _ => Err(NO_DISK),
+        },
+    )
 }
 
 /// The error for a snapshot that names values on disk, where there are none.
 pub(super) const NO_DISK: RdbErrorKind =
     RdbErrorKind::Unsupported("a file with values on disk (kv-tiering) without its folder \"values\"");
 
+/// What is needed to decompress a string later.
+#[derive(Clone, Copy)]
+pub(super) struct Packing {
+    /// The length that the string will have.
+    pub(super) len: usize,
+    /// Its end in the snapshot, for an error.
+    pub(super) offset: u64,
+}
+
 /// What a snapshot holds.
 pub(super) enum Found<'a> {
     Item(Item<'a>),
+    /// An item whose text is still compressed.
+    Packed(Item<'a>, Packing),
     /// The snapshot is of an active-active site, whose clients see this many databases.
     Contexts(usize, crate::keyspace::StoredSlots),
     /// The dot of the next item.
@@ -119,10 +135,12 @@ pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
     }
 }
 
-/// Like [`read`], for a snapshot that may name values on disk. Only with `parts` is growth shown.
+/// Like [`read`], for a snapshot that may name values on disk. Only with `parts` is growth shown. `takes_packed` says for which
+/// keys a string may stay compressed.
 pub(super) fn read_all(
     input: impl BufRead,
     parts: Option<&Arc<Parts>>,
+    takes_packed: impl Fn(&[u8]) -> bool,
     mut show: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Aux, RdbError> {
     let mut source = Source::new(input);
@@ -186,6 +204,24 @@ pub(super) fn read_all(
                 aux.left_out += u32::from(opcode == opcode::MODULE_AUX);
             }
             kind => {
+                let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                // A string that has arrived whole is shown where it is.
+                let (start, ready) = (source.offset(), source.peek());
+                if kind == kind::STRING
+                    && let Some((key, rest)) = split_plain(ready)
+                    && let Some((text, len, rest)) = split_string(rest)
+                    && (len.is_none() || takes_packed(key))
+                {
+                    let taken = ready.len() - rest.len();
+                    let item = Item { db, key, content: Content::Text(text), expire_at, usage, aux: &aux };
+                    let shown = show(match len {
+                        Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
+                        None => Found::Item(item),
+                    });
+                    source.skip(taken);
+                    shown.map_err(|kind| source.error(kind))?;
+                    continue;
+                }
                 source.string(&mut key)?;
                 let content = if kind == kind::STRING {
                     source.string(&mut text)?;
@@ -207,8 +243,7 @@ pub(super) fn read_all(
                     outcome.map_err(|kind| source.error(kind))?;
                     Content::Collection(value?)
                 };
-                let item = Item { db, key: &key, content, expire_at, usage: usage.take(), aux: &aux };
-                expire_at = 0;
+                let item = Item { db, key: &key, content, expire_at, usage, aux: &aux };
                 show(Found::Item(item)).map_err(|kind| source.error(kind))?;
             }
         }

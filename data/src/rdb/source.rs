@@ -31,7 +31,26 @@ impl<R: BufRead> Source<R> {
     }
 
     pub fn error(&self, kind: RdbErrorKind) -> RdbError {
-        RdbError { offset: self.consumed + self.taken as u64, kind }
+        RdbError { offset: self.offset(), kind }
+    }
+
+    /// How many bytes were taken so far.
+    #[inline]
+    pub fn offset(&self) -> u64 {
+        self.consumed + self.taken as u64
+    }
+
+    /// The bytes that can be taken without waiting.
+    #[inline]
+    pub fn peek(&mut self) -> &[u8] {
+        let ready = if self.taken > 0 { self.input.fill_buf().unwrap_or_default() } else { &[] };
+        ready.get(self.taken..).unwrap_or_default()
+    }
+
+    /// Takes bytes that [`Source::peek`] has shown.
+    #[inline]
+    pub fn skip(&mut self, count: usize) {
+        self.taken += count;
     }
 
     pub fn corrupt(&self, what: &'static str) -> RdbError {
@@ -70,8 +89,7 @@ impl<R: BufRead> Source<R> {
     /// The available bytes that were not taken yet. There is at least one.
     #[inline]
     fn ready(&mut self) -> Result<&[u8], RdbError> {
-        let taken = self.taken;
-        if taken == 0 || !self.input.fill_buf().is_ok_and(|ready| ready.len() > taken) {
+        if self.peek().is_empty() {
             self.settle();
             self.wait()?;
         }
@@ -139,11 +157,10 @@ impl<R: BufRead> Source<R> {
     pub fn string(&mut self, out: &mut Vec<u8>) -> Result<(), RdbError> {
         out.clear();
         // Most strings are short, and have arrived whole.
-        if let [len @ ..0x40, rest @ ..] = self.ready()?
-            && let Some(text) = rest.get(..usize::from(*len))
-        {
+        let ready = self.ready()?;
+        if let Some((text, rest)) = split_plain(ready) {
             out.extend_from_slice(text);
-            self.taken += 1 + out.len();
+            self.taken += ready.len() - rest.len();
             return Ok(());
         }
         let number = match self.length_or_encoding()? {
@@ -169,7 +186,7 @@ impl<R: BufRead> Source<R> {
     fn compressed(&mut self, out: &mut Vec<u8>) -> Result<(), RdbError> {
         let len = self.length()?;
         let claimed = self.length()?;
-        if claimed > len.saturating_mul(lzf::RATIO) || claimed > i32::MAX as u64 {
+        if !lzf::is_possible(len, claimed) {
             return Err(self.corrupt("a compressed string claims an impossible length"));
         }
         let mut packed = std::mem::take(&mut self.packed);
@@ -177,6 +194,44 @@ impl<R: BufRead> Source<R> {
         self.append(len, &mut packed)?;
         let unpacked = lzf::decompress(&packed, usize::try_from(claimed).unwrap_or(0), out);
         self.packed = packed;
-        unpacked.ok_or_else(|| self.corrupt("a compressed string does not unpack"))
+        unpacked.ok_or_else(|| self.error(NOT_LZF))
     }
+}
+
+/// The error for a compressed string that is not valid.
+pub(super) const NOT_LZF: RdbErrorKind = RdbErrorKind::Corrupt("a compressed string does not unpack");
+
+/// The first byte of a compressed string.
+pub(super) const COMPRESSED: u8 = 0xc3;
+
+/// The length below 4 GB that `bytes` begin with, and the rest.
+#[inline]
+fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    match bytes {
+        [first @ ..0x40, rest @ ..] => Some((usize::from(*first), rest)),
+        [first @ 0x40..0x80, low, rest @ ..] => {
+            Some((usize::from(first & 0x3f) << 8 | usize::from(*low), rest))
+        }
+        [0x80, rest @ ..] => {
+            rest.split_first_chunk().map(|(len, rest)| (u32::from_be_bytes(*len) as usize, rest))
+        }
+        _ => None,
+    }
+}
+
+/// The string that `bytes` begin with, and the rest. `None` if it is cut off, compressed, or stored as a number.
+#[inline]
+pub(super) fn split_plain(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    split_length(bytes).and_then(|(len, rest)| rest.split_at_checked(len))
+}
+
+/// Like [`split_plain`], also for a compressed string. That stays as it is, and comes with the length that it stands for.
+#[inline]
+pub(super) fn split_string(bytes: &[u8]) -> Option<(&[u8], Option<usize>, &[u8])> {
+    let [COMPRESSED, rest @ ..] = bytes else {
+        return split_plain(bytes).map(|(text, rest)| (text, None, rest));
+    };
+    let (packed, rest) = split_length(rest)?;
+    let (len, rest) = split_length(rest).filter(|(len, _)| lzf::is_possible(packed as u64, *len as u64))?;
+    rest.split_at_checked(packed).map(|(packed, rest)| (packed, Some(len), rest))
 }

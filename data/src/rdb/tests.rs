@@ -335,6 +335,33 @@ fn string(bytes: &[u8]) -> Vec<u8> {
     [&[bytes.len() as u8], bytes].concat()
 }
 
+#[test]
+fn a_damaged_compressed_string_is_named_by_its_offset_whatever_follows_it() {
+    // A copy from before the beginning, and so many keys that another thread finds it.
+    for count in [0, 20_000] {
+        let others =
+            (0..count).flat_map(|n| [vec![0], string(format!("key{n}").as_bytes()), string(b"v")].concat());
+        let file = one(0, &[0xc3, 4, 4, 0, b'a', 0x20, 1].into_iter().chain(others).collect::<Vec<_>>());
+        let expected = items(&file).unwrap_err().to_string();
+        assert!(expected.contains("does not unpack"), "{expected}");
+        for cut in [0, 3] {
+            assert_eq!(load(&file[..file.len() - cut], 1).unwrap_err().to_string(), expected);
+        }
+    }
+}
+
+#[test]
+fn of_a_key_that_comes_many_times_the_last_value_stays() {
+    for count in [3, 20_000] {
+        let again =
+            (1..=count).flat_map(|n| [vec![0], string(b"k"), string(format!("v{n}").as_bytes())].concat());
+        let file = one(2, &[1, 1, b'm'].into_iter().chain(again).collect::<Vec<_>>());
+        let mut keyspace = load(&file[..], 1).unwrap().keyspace;
+        assert_eq!(keyspace.total(), 1);
+        assert_eq!(keyspace.read_str(At { db: 0, now: 0 }, b"k"), Ok(Some(format!("v{count}").as_bytes())));
+    }
+}
+
 /// A ziplist with "a" (text), 2 (immediate), -2 (8 bits), 1000 (16 bits), -70000 (24 bits), "bc" (14-bit length).
 fn old_ziplist() -> Vec<u8> {
     let body = b"\0\x01a\x03\xf3\x02\xfe\xfe\x03\xc0\xe8\x03\x04\xf0\x90\xee\xfe\x05\x40\x02bc\xff";

@@ -1,6 +1,7 @@
 //! The memory of the process: how much it has and may still take, and returning what it does not use.
 
 mod groups;
+mod spare;
 mod waste;
 
 use std::fs::File;
@@ -9,6 +10,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use kv_heap::HEAP;
+pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
 
 /// The bytes that the process has from the system; 0 if the system does not say.

@@ -9,7 +9,7 @@ pub(crate) struct Reading {
     pub(crate) resident: u64,
     /// The blocks of the heap that are in use.
     pub(crate) allocated: u64,
-    /// `used_memory`, and the buffers of tiering.
+    /// `used_memory`, the buffers of tiering, and the spare ones of the stream.
     pub(crate) used: u64,
     /// 0 if there is no limit.
     pub(crate) maxmemory: u64,
@@ -54,6 +54,13 @@ impl Reading {
     /// The most that all clients' buffers may take, if the container is nearly full.
     pub(crate) fn room_for_clients(&self) -> Option<u64> {
         self.free.filter(|free| *free < self.reserve(*free)).map(|free| (self.resident + free) / 16)
+    }
+
+    /// The bytes of spare buffers that the backlog may keep, and the append-only file as well.
+    pub(crate) fn room_for_spares(&self) -> u64 {
+        let below_maxmemory = (self.maxmemory > 0).then(|| self.maxmemory.saturating_sub(self.resident));
+        let most = if self.is_calm || self.is_tight() { 0 } else { 64 * MB };
+        self.free.into_iter().chain(below_maxmemory).map(|room| room / 8).fold(most, u64::min)
     }
 
     /// Whether the container has no room for more of a snapshot.
@@ -165,6 +172,17 @@ mod tests {
         let mut waste = Waste::default();
         waste.purged(now, Some(0));
         waste
+    }
+
+    #[test]
+    fn spare_buffers_take_only_memory_that_nobody_needs() {
+        let busy = Reading { resident: 100 * MB, used: 100 * MB, ..Reading::default() };
+        assert_eq!(busy.room_for_spares(), 64 * MB);
+        assert_eq!(Reading { free: Some(80 * MB), ..busy }.room_for_spares(), 10 * MB);
+        assert_eq!(Reading { maxmemory: 108 * MB, ..busy }.room_for_spares(), MB);
+        assert_eq!(Reading { maxmemory: 90 * MB, ..busy }.room_for_spares(), 0);
+        assert_eq!(Reading { free: Some(40 * MB), ..busy }.room_for_spares(), 0);
+        assert_eq!(Reading { is_calm: true, ..busy }.room_for_spares(), 0);
     }
 
     #[test]

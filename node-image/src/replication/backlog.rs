@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use crate::memory::SpareBuffers;
+
 const BLOCK: usize = 64 * 1024;
 
 /// The last bytes of the replication stream, at least `size` of them, and more while a replica still needs them.
@@ -12,8 +14,7 @@ const BLOCK: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct Backlog {
     blocks: VecDeque<Vec<u8>>,
-    /// The memory of the block that was dropped last, for the next one.
-    spare: Vec<u8>,
+    pub(crate) spare: SpareBuffers,
     start: u64,
     end: u64,
     size: usize,
@@ -23,7 +24,7 @@ impl Backlog {
     /// An empty backlog at position `end` that keeps `size` bytes.
     #[must_use]
     pub fn new(end: u64, size: usize) -> Self {
-        Self { blocks: VecDeque::new(), spare: Vec::new(), start: end, end, size }
+        Self { blocks: VecDeque::new(), spare: SpareBuffers::default(), start: end, end, size }
     }
 
     /// The oldest position that is kept.
@@ -47,7 +48,7 @@ impl Backlog {
     /// Bytes of memory that it takes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.blocks.len() * BLOCK + self.spare.capacity()
+        self.blocks.len() * BLOCK
     }
 
     /// Those of them beyond its size, which are kept for replicas only.
@@ -73,7 +74,7 @@ impl Backlog {
         while !bytes.is_empty() {
             let room = self.blocks.back().map_or(0, |block| BLOCK - block.len());
             if room == 0 {
-                let mut block = std::mem::take(&mut self.spare);
+                let mut block = self.spare.take();
                 block.reserve_exact(BLOCK);
                 self.blocks.push_back(block);
                 continue;
@@ -111,9 +112,8 @@ impl Backlog {
                 return;
             }
             self.start = after;
-            if let Some(mut block) = self.blocks.pop_front() {
-                block.clear();
-                self.spare = block;
+            if let Some(block) = self.blocks.pop_front() {
+                self.spare.put(block);
             }
         }
     }

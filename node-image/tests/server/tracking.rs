@@ -212,3 +212,15 @@ fn a_subscriber_in_resp2_may_redirect_to_itself() {
     assert_eq!(Wire::connect(&node).run("SET k 1"), "+OK");
     assert_eq!(client.read(), r#"*["message" "__redis__:invalidate" *["k"]]"#);
 }
+
+#[test]
+fn short_prefixes_cost_a_client_little_and_long_ones_count() {
+    let node = Process::node(&[]);
+    let memory_with = |prefixes: Vec<String>| -> usize {
+        let info = caching(&node, &format!("BCAST PREFIX {}", prefixes.join(" PREFIX "))).run("CLIENT INFO");
+        info.split(' ').find_map(|field| field.strip_prefix("tot-mem=")?.parse().ok()).unwrap()
+    };
+    let many = memory_with((0..10_000).map(|n| format!("{n:040}")).collect());
+    assert!((160_000..290_000).contains(&many), "{many}");
+    assert!(memory_with(vec!["x".repeat(1_000_000)]) > 990_000);
+}

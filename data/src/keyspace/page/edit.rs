@@ -33,8 +33,8 @@ impl Page {
         Ok(true)
     }
 
-    /// Like [`Page::overwrite`], if nothing moves: the new entry has the size and the expiry of the old one. Otherwise it returns
-    /// false, and changes nothing.
+    /// Like [`Page::overwrite`], if nothing moves: the new entry has the size of the old one, and does not expire sooner. Otherwise it
+    /// returns false, and changes nothing.
     #[inline]
     pub(in crate::keyspace) fn refill(&mut self, index: usize, key: &[u8], bytes: &[u8], meta: Meta) -> bool {
         let mut fill = || {
@@ -42,13 +42,16 @@ impl Page {
             let entry = self.bytes.get_mut(offset..)?;
             let old = Head::read(entry)?;
             let start = old.len() + old.key_len();
+            let new = (old.is_edited() || old.meta != meta)
+                .then(|| Head::string(key, bytes.len(), false, meta).dotted(old.is_dotted()));
+            let lasts =
+                old.meta.expire_at == meta.expire_at || (1..meta.expire_at).contains(&old.meta.expire_at);
             let is_same = old.is_string()
                 && old.entry_len() == start + bytes.len()
-                && old.meta.expire_at == meta.expire_at
-                && old.meta.access.is_some() == meta.access.is_some();
+                && new.is_none_or(|new| lasts && new.len() == old.len());
             entry.get_mut(start..old.entry_len()).filter(|_| is_same)?.copy_from_slice(bytes);
-            if old.is_edited() || old.meta.access != meta.access {
-                Head::string(key, bytes.len(), false, meta).dotted(old.is_dotted()).write(entry);
+            if let Some(new) = new {
+                new.write(entry);
             }
             Some(())
         };

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use smallvec::SmallVec;
 
 use super::{Full, GROUP, LANES, Objects, PAGE_MAX, Page, size_class};
-use crate::keyspace::entry::Head;
+use crate::keyspace::entry::{Head, KEY_MAX, Meta, STRING_MAX};
 
 /// What some entries need of a page.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,6 +50,26 @@ impl Page {
             page.bytes = vec![0; size_class(capacity)].into_boxed_slice();
         }
         page
+    }
+
+    /// Adds a string, and returns the bytes of its entry. `None`, and nothing changes, if the key exists or the free space does not take it.
+    #[inline]
+    pub(in crate::keyspace) fn fill(
+        &mut self,
+        tag: u8,
+        key: &[u8],
+        bytes: &[u8],
+        meta: Meta,
+    ) -> Option<usize> {
+        let head = Head::string(key, bytes.len(), false, meta);
+        let needed = self.used as usize + head.entry_len() + (self.len() + 1).div_ceil(LANES) * GROUP;
+        let fits = key.len() <= KEY_MAX && bytes.len() <= STRING_MAX && needed <= self.bytes.len();
+        (fits && self.find(tag, key).is_none()).then(|| {
+            let offset = self.write(&head, key, bytes);
+            self.set_lane(self.len(), tag, offset);
+            self.count += 1;
+            head.entry_len()
+        })
     }
 
     /// Moves an entry from another page to this one. In the other page it counts as garbage, but keeps its index.

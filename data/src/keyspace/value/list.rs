@@ -17,6 +17,9 @@ use crate::keyspace::compaction::{Mover, Progress, Within};
 /// size. Therefore this limit is below the size up to which a list counts as small.
 const CHUNK_BYTES: usize = 1024;
 
+/// A list of this many chunks keeps those at its ends at their full size, so that a push or a pop needs no new block.
+const MANY_CHUNKS: usize = 32;
+
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
@@ -105,6 +108,7 @@ impl Chunks {
             End::Right => self.chunks.len().saturating_sub(1),
         };
         self.len += 1;
+        self.widen(last);
         if let Some(chunk) = self.chunks.get_mut(last).filter(|chunk| has_room(chunk, element)) {
             self.shown.all().for_each(|shown| shown.before(last, chunk));
             self.bytes -= chunk.size();
@@ -112,11 +116,22 @@ impl Chunks {
             self.bytes += chunk.size();
             return;
         }
+        self.chunks.get_mut(last).into_iter().for_each(Packed::tighten);
         let mut chunk = Packed::default();
         push(&mut chunk, end, element);
         self.bytes += chunk.size();
         let index = if end == End::Left { 0 } else { self.chunks.len() };
         self.insert(index, chunk);
+    }
+
+    /// Prepares the chunk at an end for many changes. One with a few large elements will not see many.
+    fn widen(&mut self, index: usize) {
+        let is_long = self.chunks.len() >= MANY_CHUNKS;
+        if let Some(chunk) =
+            self.chunks.get_mut(index).filter(|chunk| is_long && chunk.size() < chunk.len() * CHUNK_BYTES / 4)
+        {
+            chunk.widen(CHUNK_BYTES);
+        }
     }
 
     fn insert(&mut self, index: usize, chunk: Packed) {
@@ -126,6 +141,7 @@ impl Chunks {
 
     fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
         let index = if end == End::Left { 0 } else { self.chunks.len().checked_sub(1)? };
+        self.widen(index);
         self.change(index, |chunk| {
             let (place, item) = if end == End::Left { chunk.first()? } else { chunk.last()? };
             let text = item.text().into();
@@ -557,6 +573,8 @@ impl List {
         let Form::Many(chunks) = &self.0 else { return self.memory() };
         assert_eq!(chunks.len, self.iter().count());
         assert!(chunks.chunks.iter().all(|chunk| chunk.len() > 0));
+        let mut inner = chunks.chunks.iter().skip(1).rev().skip(1);
+        assert!(inner.all(|chunk| chunk.block().len() == chunk.size()), "only the ends have spare bytes");
         let bytes: usize = chunks.chunks.iter().map(Packed::size).sum();
         self.memory() - chunks.bytes + bytes
     }
@@ -576,5 +594,46 @@ impl List {
             }
         }
         Progress::Continue(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ends_of_a_long_list_take_every_change() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let (mut list, mut model) = (List::default(), VecDeque::<Vec<u8>>::new());
+        for round in 0..30_000 {
+            let len = if random.u8(..) == 0 { 1500 } else { random.usize(..40) };
+            let item = vec![random.u8(b'0'..); len];
+            let (is_left, near) = (random.bool(), random.usize(..10));
+            let (end, index) =
+                if is_left { (End::Left, near) } else { (End::Right, model.len().saturating_sub(near + 1)) };
+            match if model.len() < 2500 { 0 } else { random.u8(..9) } {
+                0..3 => {
+                    list.push(end, &item);
+                    model.insert(if is_left { 0 } else { model.len() }, item);
+                }
+                3 => {
+                    list.insert(index, &item);
+                    model.insert(index, item);
+                }
+                4 => {
+                    assert!(list.set(index, &item));
+                    model[index] = item;
+                }
+                _ => assert_eq!(
+                    list.pop(end).map(Vec::from),
+                    if is_left { model.pop_front() } else { model.pop_back() }
+                ),
+            }
+            if round % 1000 == 999 {
+                assert!(list.iter().map(|item| item.to_vec()).eq(model.iter().cloned()));
+                assert_eq!(list.recounted(), list.memory());
+            }
+        }
+        assert!(list.blocks() >= MANY_CHUNKS);
     }
 }

@@ -161,9 +161,9 @@ impl Value {
         const START: usize = 256;
         let bytes = match self {
             Self::Str(value) => Some(value.bytes()),
-            Self::Hash(value) => value.packed().map(packed::Packed::bytes),
-            Self::Set(value) => value.packed().map(packed::Packed::bytes),
-            Self::ZSet(value) => value.packed().map(packed::Packed::bytes),
+            Self::Hash(value) => value.packed().map(packed::Packed::block),
+            Self::Set(value) => value.packed().map(packed::Packed::block),
+            Self::ZSet(value) => value.packed().map(packed::Packed::block),
             _ => None,
         };
         super::prefetch::start(bytes.unwrap_or_default(), START);

@@ -3,6 +3,8 @@
 //! The block begins with a count of two bytes, and the offset of a group near the end in two more, if one is known.
 //! Groups of two elements follow: a byte with the code of each element in its halves, then the bytes of both. Hashes and
 //! sorted sets have one pair in each group. In lists and sets one of the two elements may be absent.
+//!
+//! A block that changes all the time may have spare bytes at its end. A bit of the offset says so, and the last two bytes say how many.
 
 use std::ops::Range;
 
@@ -12,6 +14,8 @@ use crate::keyspace::compaction::Mover;
 
 /// Bytes of the count and the offset.
 const HEADER: usize = 4;
+/// The bit for spare bytes, in the last byte of the header.
+const HAS_SPARE: u8 = 0x80;
 
 /// Two elements, and their range in the block.
 #[derive(Clone, Copy, Debug)]
@@ -67,10 +71,15 @@ impl<'a> Iterator for Groups<'a> {
 pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
-    /// The whole block.
+    /// The whole block, with any spare bytes. This reads none of it.
     #[inline]
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(super) fn block(&self) -> &[u8] {
         &self.0
+    }
+
+    #[inline]
+    fn bytes(&self) -> &[u8] {
+        self.0.get(..self.size()).unwrap_or_default()
     }
 
     /// Number of elements, or of pairs in a block of pairs.
@@ -81,13 +90,48 @@ impl Packed {
         }
     }
 
-    /// Bytes of the block.
+    /// Bytes of the block, without spare ones.
+    #[inline]
     pub(super) fn size(&self) -> usize {
-        self.0.len()
+        match *self.0 {
+            [_, _, _, HAS_SPARE..=u8::MAX, .., a, b] => {
+                self.0.len() - usize::from(u16::from_le_bytes([a, b]))
+            }
+            _ => self.0.len(),
+        }
+    }
+
+    /// Lets the elements grow to `most` bytes, and shrink, without a new block. That lasts until [`Packed::tighten`], or until they outgrow it.
+    pub(super) fn widen(&mut self, most: usize) {
+        let size = self.size();
+        if size == self.0.len() && (HEADER..=most).contains(&size) {
+            let mut block = std::mem::take(&mut self.0).into_vec();
+            block.reserve_exact(most + 2 - size);
+            block.resize(most + 2, 0);
+            self.0 = block.into_boxed_slice();
+            self.note_size(size);
+        }
+    }
+
+    /// Gives up spare bytes.
+    pub(super) fn tighten(&mut self) {
+        if self.size() < self.0.len() {
+            self.0 = self.bytes().into();
+            self.0.get_mut(HEADER - 1).into_iter().for_each(|flags| *flags &= !HAS_SPARE);
+        }
+    }
+
+    /// The bytes from `size` on are spare. They must be two at least.
+    fn note_size(&mut self, size: usize) {
+        let spare = (self.0.len() - size) as u16;
+        if let [_, _, _, flags, .., a, b] = &mut *self.0 {
+            *flags |= HAS_SPARE;
+            [*a, *b] = spare.to_le_bytes();
+        }
     }
 
     fn groups(&self) -> Groups<'_> {
-        Groups { block: &self.0, at: HEADER }
+        Groups { block: self.bytes(), at: HEADER }
     }
 
     /// The pairs of a block of pairs.
@@ -107,7 +151,7 @@ impl Packed {
                 _ => None,
             });
         };
-        let block = &*self.0;
+        let block = self.bytes();
         let is_at = |code: u8, at: usize| {
             code == wanted.code
                 && match block.get(at..).and_then(|rest| rest.first_chunk()) {
@@ -144,12 +188,12 @@ impl Packed {
     /// The offset of the first pair for which `is` is true, or the end of the block.
     pub(super) fn offset_where(&self, is: impl Fn(Item<'_>, Item<'_>) -> bool) -> usize {
         let found = self.groups().find(|group| is(group.first, group.second));
-        found.map_or(self.0.len().max(HEADER), |group| group.start)
+        found.map_or(self.size().max(HEADER), |group| group.start)
     }
 
     /// Adds a pair behind all others.
     pub(super) fn push_pair(&mut self, first: &Encoded<'_>, second: &Encoded<'_>) {
-        self.insert_pair(self.0.len().max(HEADER), first, second);
+        self.insert_pair(self.size().max(HEADER), first, second);
     }
 
     /// Inserts a pair at an offset where a group begins, or at the end.
@@ -161,7 +205,7 @@ impl Packed {
 
     /// Replaces the second element of the pair in `range`.
     pub(super) fn replace_second(&mut self, range: Range<usize>, second: &Encoded<'_>) {
-        let group = Groups { block: &self.0, at: range.start }.next();
+        let group = Groups { block: self.bytes(), at: range.start }.next();
         if let Some(place) = group.map(|group| group.place(true)) {
             self.replace(place, second);
         }
@@ -219,25 +263,26 @@ impl Packed {
     /// The offset of the last group or of one shortly before it, or 0 if none is known. Most changes reset it.
     fn known_last(&self) -> usize {
         match *self.0 {
-            [_, _, a, b, ..] => u16::from_le_bytes([a, b]).into(),
+            [_, _, a, b, ..] => u16::from_le_bytes([a, b & !HAS_SPARE]).into(),
             _ => 0,
         }
     }
 
     fn note_last(&mut self, at: usize) {
         if let [_, _, a, b, ..] = &mut *self.0 {
-            [*a, *b] = u16::try_from(at).unwrap_or(0).to_le_bytes();
+            let [low, high] = i16::try_from(at).unwrap_or(0).to_le_bytes();
+            (*a, *b) = (low, high | *b & HAS_SPARE);
         }
     }
 
     fn last_group(&self) -> Option<Group<'_>> {
-        Groups { block: &self.0, at: self.starts(self.known_last().max(HEADER)).last()? }.next()
+        Groups { block: self.bytes(), at: self.starts(self.known_last().max(HEADER)).last()? }.next()
     }
 
     /// Adds an element at the end.
     pub(super) fn push_back(&mut self, element: &Encoded<'_>) {
         let half = self.last_group().filter(|group| !group.second.is_present());
-        let (place, end) = (half.map(|group| group.place(true)), self.0.len().max(HEADER));
+        let (place, end) = (half.map(|group| group.place(true)), self.size().max(HEADER));
         match place {
             Some(place) => self.fill(place, element),
             None => self.insert_group(end, element.code | ABSENT << 4, element),
@@ -275,12 +320,12 @@ impl Packed {
         self.set_code(place, ABSENT);
         let alone = self.0.get(place.group) == Some(&(ABSENT | ABSENT << 4));
         let start = if alone { place.group } else { place.start };
-        let (known, was_last) = (self.known_last(), place.end == self.0.len());
+        let (known, was_last) = (self.known_last(), place.end == self.size());
         self.splice(start..place.end, &[]);
         self.count(-1);
         if known > place.group {
             self.note_last(known - (place.end - start));
-        } else if known != 0 && known < self.0.len() {
+        } else if known != 0 && known < self.size() {
             self.note_last(known);
         } else if was_last {
             self.note_last(self.near_end());
@@ -291,12 +336,12 @@ impl Packed {
     fn near_end(&self) -> usize {
         /// The group begins at least this many bytes before the end.
         const BEFORE: usize = 128;
-        self.starts(HEADER).take_while(|start| start + BEFORE <= self.0.len()).last().unwrap_or(HEADER)
+        self.starts(HEADER).take_while(|start| start + BEFORE <= self.size()).last().unwrap_or(HEADER)
     }
 
     /// The offsets of the groups, from the one at `from` on.
     fn starts(&self, from: usize) -> impl Iterator<Item = usize> {
-        let (block, mut at) = (&*self.0, from);
+        let (block, mut at) = (self.bytes(), from);
         std::iter::from_fn(move || {
             let head = block.get(at)?;
             let middle = at + 1 + size_at(block, at + 1, head & 15);
@@ -367,6 +412,12 @@ impl Packed {
 
     /// Gives a range of the block the length `added`. The bytes behind it move.
     fn resize(&mut self, range: Range<usize>, added: usize) {
+        let size = self.size();
+        if size < self.0.len() && size + added - range.len() + 2 <= self.0.len() {
+            self.0.copy_within(range.end..size, range.start + added);
+            return self.note_size(size + added - range.len());
+        }
+        self.tighten();
         let mut block = std::mem::take(&mut self.0).into_vec();
         if block.is_empty() {
             block.reserve_exact(HEADER + added);
@@ -382,6 +433,7 @@ impl Packed {
     }
 
     pub(super) fn compact(&mut self, mover: &mut Mover<'_>) {
+        self.tighten();
         mover.slice(&mut self.0);
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::AofError;
 use super::disk::{Disk, Syncer};
+use crate::memory::SpareBuffers;
 use crate::persist::checksum::{self, Checksum};
 
 /// `appendfsync`
@@ -57,6 +58,7 @@ pub(super) struct Log {
     buffer: Vec<u8>,
     /// The postponed pieces, which come before `buffer`. Each ends with its checksum.
     aside: VecDeque<Vec<u8>>,
+    pub spare: SpareBuffers,
     /// Since when postponed pieces are being written. `None` if none are left.
     behind: Option<Instant>,
     /// The checksum of the bytes that no line in the file or the buffer covers yet. It includes the buffer up to
@@ -118,6 +120,7 @@ impl Log {
             len,
             buffer: Vec::new(),
             aside: VecDeque::new(),
+            spare: SpareBuffers::default(),
             behind: None,
             checksum: Checksum::default(),
             summed: 0,
@@ -271,7 +274,7 @@ impl Log {
     fn put_aside(&mut self) {
         if self.buffer.len() >= PIECE {
             self.seal();
-            self.aside.push_back(std::mem::take(&mut self.buffer));
+            self.aside.push_back(std::mem::replace(&mut self.buffer, self.spare.take()));
             self.summed = 0;
         }
     }
@@ -301,6 +304,8 @@ impl Log {
                 self.aside.push_front(piece);
                 return Err(error);
             }
+            piece.shrink_to(MOST_AT_ONCE);
+            self.spare.put(piece);
         }
         self.seal();
         let mut buffer = std::mem::take(&mut self.buffer);

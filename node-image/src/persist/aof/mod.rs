@@ -361,6 +361,11 @@ impl Aof {
         self.log.as_ref().map_or(0, Log::buffered)
     }
 
+    /// The buffers for bytes that are postponed during a sync.
+    pub(crate) fn spare(&mut self) -> Option<&mut crate::memory::SpareBuffers> {
+        self.log.as_mut().map(|log| &mut log.spare)
+    }
+
     /// Bytes of all files after the last rewrite (`aof_base_size`).
     #[must_use]
     pub fn size_after_rewrite(&self) -> u64 {

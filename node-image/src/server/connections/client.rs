@@ -175,6 +175,8 @@ pub struct Client {
     pub(in crate::server) turn: u64,
     /// The last data that the client sent was short.
     pub(super) is_brief: bool,
+    /// Whether its last requests had long arguments.
+    pub(super) sends_long: bool,
     /// How many bytes the output had when it was last written completely.
     pub(super) last_output: u32,
     /// The client is in the list of clients to write to.
@@ -265,6 +267,7 @@ impl Client {
             woken: false,
             turn: 0,
             is_brief: true,
+            sends_long: false,
             last_output: 0,
             queued: false,
             since: now,

@@ -22,8 +22,12 @@ use crate::server::{Client, ClientKey, Excess, Server, User};
 const READ_CHUNK: usize = 32 * 1024;
 /// How many bytes are read at a time from a node that sends much data: a parent, or the source of slots.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
-/// The size of the shared buffer. It holds the data of several clients.
-pub(super) const READ_BUFFER: usize = 4 * READ_CHUNK;
+/// The size of the shared buffer. It holds the data of several clients, or of one that sends long arguments.
+const READ_BUFFER: usize = 8 * READ_CHUNK;
+/// How many bytes of several clients are gathered before they run. More would push the data out of the processor's caches.
+pub(super) const GATHERED: usize = 4 * READ_CHUNK;
+/// Arguments are long if they have this size on average. A chunk has few of them, and each further one would cost a read and a write.
+const LONG_ARGUMENTS: usize = 256;
 /// The size of a cache line in bytes.
 pub(super) const LINE: usize = 64;
 /// The most bytes to read at a time for one large argument.
@@ -125,6 +129,15 @@ impl Client {
         may && self.is_full() && self.input.len() < AHEAD
     }
 
+    /// How many bytes to read into the shared buffer. During a snapshot each write may copy a page, so turns stay short.
+    fn chunk(&self, is_walking: bool) -> usize {
+        match (self.sends_long && !is_walking, self.is_applied()) {
+            (true, _) => READ_BUFFER,
+            (false, true) => NODE_CHUNK,
+            (false, false) => READ_CHUNK,
+        }
+    }
+
     /// How many bytes to read at a time. The size follows the data that the client has already sent, not the length
     /// that it announces.
     fn next_read(&self) -> usize {
@@ -170,27 +183,30 @@ impl Server {
             let turn = |key| self.clients.get(key).map_or(0, |client| client.turn);
             short_first(&mut ready, turn, |key| self.clients.get(key).is_some_and(Client::is_short));
         }
-        let mut ready = ready.into_iter();
-        while let Some(key) = ready.next() {
+        let mut rest = ready.iter().copied();
+        while let Some(key) = rest.next() {
             // Other requests may depend on data of the parent. So that data never waits in the buffer.
             let is_parent = self.clients.get(key).is_some_and(Client::is_parent);
             // Stored input may run at once, and no group is half gathered while a request runs.
             let has_input = self.clients.get(key).is_some_and(|client| !client.input.is_empty());
-            if is_parent || has_input || buffer.len() - end < READ_CHUNK || group.len() >= most {
+            if is_parent || has_input || end + READ_CHUNK > GATHERED || group.len() >= most {
                 self.execute_group(&mut buffer, &mut group);
                 end = 0;
                 if began.is_some_and(|began| began.elapsed() > SLICE) {
                     // The remaining clients come first in the next tick.
                     let woken = std::mem::take(&mut self.clients.ready);
-                    self.clients.ready = std::iter::once(key).chain(ready).chain(woken).collect();
+                    self.clients.ready = std::iter::once(key).chain(rest).chain(woken).collect();
                     break;
                 }
             }
             if !self.is_to_be_read(key) {
                 continue;
             }
-            let much = self.clients.get(key).is_some_and(Client::is_applied);
-            let most = if much { NODE_CHUNK.min(buffer.len() - end) } else { READ_CHUNK };
+            let most = self
+                .clients
+                .get(key)
+                .map_or(0, |client| client.chunk(began.is_some()))
+                .min(buffer.len() - end);
             let room = buffer.get_mut(end..end + most).unwrap_or_default();
             if let Some(count) = self.read_behind_begun(key, room) {
                 group.push((key, end..end + count));
@@ -207,6 +223,9 @@ impl Server {
         self.execute_group(&mut buffer, &mut group);
         self.connections.read_buffer = buffer;
         self.connections.gathered = group;
+        ready.clear();
+        ready.append(&mut self.clients.ready);
+        self.clients.ready = ready;
     }
 
     /// Copies the client's incomplete request into `room`, and reads new data behind it. Returns the number of bytes in
@@ -455,9 +474,10 @@ impl Server {
             self.routing.note_arrival(client.local.ip());
         }
         let mut spare = recycle(std::mem::take(&mut batch.args));
-        let mut used = 0;
+        let (mut used, mut parsed, mut words) = (0, 0, 1);
         let used = 'all: loop {
             let (count, mut stop) = self.parse_batch(key, input, used, &mut batch);
+            parsed += count;
             let mut requests = batch.requests.get_mut(..count).unwrap_or_default();
             if let Some(client) = self.clients.get(key) {
                 lookahead::warm(&mut self.keyspace, client.db, input, requests);
@@ -493,6 +513,7 @@ impl Server {
                 if bytes.len() > self.tunables.large_requests.above && done {
                     self.log_large_request(key, *spec, &args, bytes.len());
                 }
+                words += args.len().max(1);
                 spare = recycle(args);
                 if !done {
                     break 'all self.stop_at(key, used); // held: the request is run again later
@@ -514,7 +535,10 @@ impl Server {
             }
         };
         self.keyspace.forget();
-        batch.requests.iter_mut().for_each(|parsing| parsing.request.trim());
+        if let Some(client) = self.clients.get_mut(key).filter(|_| parsed > 0) {
+            client.sends_long = used >= words * LONG_ARGUMENTS;
+        }
+        batch.requests.iter_mut().take(parsed).for_each(|parsing| parsing.request.trim());
         if spare.capacity() <= KEPT_ARGS {
             batch.args = recycle(spare);
         }

@@ -24,6 +24,9 @@ const MINUTE: u64 = 12;
 pub(in crate::server) struct Demand {
     /// The commands for each slot in the present period.
     counts: Box<[Cell<u32>]>,
+    /// The slots of the last commands, and how many there are. They are counted together, so the processor waits for memory only once.
+    recent: [Cell<Slot>; 64],
+    uncounted: Cell<usize>,
     /// For each slot, the average number of commands in [`PERIODS`] periods.
     rates: Vec<u64>,
     /// The slot of the command that is being checked.
@@ -41,6 +44,8 @@ impl Demand {
         let counts = vec![Cell::new(0); slots].into();
         Self {
             counts,
+            recent: [const { Cell::new(0) }; _],
+            uncounted: Cell::new(0),
             rates: vec![0; slots],
             looked: Cell::new(None),
             since: now,
@@ -58,9 +63,18 @@ impl Demand {
     #[inline]
     pub(in crate::server) fn note(&self) -> Option<Slot> {
         let slot = self.looked.take()?;
-        let count = self.counts.get(usize::from(slot))?;
-        count.set(count.get().saturating_add(1));
+        if self.uncounted.get() == self.recent.len() {
+            self.count_recent();
+        }
+        self.recent.get(self.uncounted.replace(self.uncounted.get() + 1))?.set(slot);
         self.measured.then_some(slot)
+    }
+
+    fn count_recent(&self) {
+        let slots = self.recent.iter().take(self.uncounted.take());
+        for count in slots.filter_map(|slot| self.counts.get(usize::from(slot.get()))) {
+            count.set(count.get().saturating_add(1));
+        }
     }
 
     pub(super) fn set_measured(&mut self, measured: bool) {
@@ -80,6 +94,7 @@ impl Demand {
             return;
         }
         (self.since, self.served) = (now, self.served.saturating_add(1));
+        self.count_recent();
         for (rate, count) in self.rates.iter_mut().zip(&self.counts) {
             *rate = *rate - rate.div_ceil(PERIODS.into()) + u64::from(count.take());
         }

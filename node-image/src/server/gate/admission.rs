@@ -3,7 +3,6 @@
 
 use kv_core::backup::orders::is_restore;
 use kv_core::control::DataState;
-use kv_core::slot::key_slot;
 
 use super::durability::Prospect;
 use super::rights::{Moment, Objection};
@@ -143,7 +142,11 @@ impl Server {
                 if key.is_empty() && client.is_proxy && spec.runs_script() {
                     continue;
                 }
-                let this = if is_plain { Some(key_slot(key)) } else { self.grouped_slot(spec, key) };
+                let this = if is_plain {
+                    Some(self.keyspace.key_slot(at.db, key))
+                } else {
+                    self.grouped_slot(spec, key)
+                };
                 let Some(this) = this else { return Verdict::Redirect(groups_change()) };
                 if *slot.get_or_insert(this) != this {
                     if !self.is_one_server_for(client) {

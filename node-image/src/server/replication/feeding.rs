@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_core::directive::OutputLimit;
+use smallvec::SmallVec;
 
 use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, libraries_alone};
 use crate::server::{ClientKey, Kind, Server};
@@ -126,14 +127,16 @@ impl Server {
 
     /// Sends data to every replica that can receive it, and closes replicas that are too far behind.
     pub(in crate::server) fn feed_replicas(&mut self) {
-        let keys = self.clients.replicas().to_vec();
+        let keys = SmallVec::<[_; 8]>::from_slice(self.clients.replicas());
         let kept = self.needed_by_nodes(&keys).min(self.needed_by_reader());
         if keys.is_empty() {
             return self.trim_unread_backlog(kept);
         }
         self.replication.unread_since = None;
-        self.answer_ahead();
-        self.begin_snapshot(&keys);
+        if self.clients.feeds().any(|(_, feed)| feed.is_waiting()) {
+            self.answer_ahead();
+            self.begin_snapshot(&keys);
+        }
         let mut needed = kept;
         for key in keys {
             self.feed_replica(key);
@@ -264,7 +267,7 @@ impl Server {
         let mut sinks = Vec::new();
         // Replicas of different dialects need snapshots of their own if any fields expire.
         let mut dialect = None;
-        let (mut since, mut by_file) = (None, !self.config.settings.bool("repl-diskless-sync"));
+        let (mut since, mut by_file) = (None, false);
         for &key in keys {
             if let Some(feed) = self.clients.get(key).and_then(|client| client.feed())
                 && let FeedState::WaitingForSnapshot { since: this } = feed.state
@@ -291,7 +294,7 @@ impl Server {
             self.log.set_stream_db(None);
         }
         self.keyspace.set_dialect(dialect.unwrap_or_default());
-        if by_file {
+        if by_file || !self.config.settings.bool("repl-diskless-sync") {
             self.begin_file(sinks)
         } else {
             self.begin_stream(sinks)

@@ -129,6 +129,8 @@ pub struct Routing {
     known: Owners,
     /// The owner of each slot, so that requests find it quickly.
     owners: Vec<Option<u16>>,
+    /// The slots of this node's shard. Unlike `owners`, they stay in the processor's caches.
+    own: SlotSet,
     /// Whether this node's shard has all slots.
     has_all: bool,
     /// The address over which the present client came, and its text. Only set if clients are told this address.
@@ -203,6 +205,7 @@ impl Routing {
             map_digest: String::new(),
             known: Owners::default(),
             owners: Vec::new(),
+            own: SlotSet::default(),
             has_all: false,
             endpoint_type: EndpointType::default(),
             arrival: None,
@@ -561,8 +564,8 @@ impl Routing {
                 }
             }
         }
-        let own = self.identity.as_ref().map(|identity| self.shown(identity.shard).len());
-        self.has_all = own == Some(usize::from(SLOT_COUNT)) && !self.is_between();
+        self.own = self.identity.as_ref().map(|identity| self.shown(identity.shard)).unwrap_or_default();
+        self.has_all = self.own.len() == usize::from(SLOT_COUNT) && !self.is_between();
     }
 
     /// Whether the node has an operator, and its shard has all slots. Clients then need not know that there is a
@@ -606,7 +609,7 @@ impl Routing {
         let Some(identity) = &self.identity else {
             return self.route_unmanaged(slot, writes, readonly);
         };
-        match self.owner(slot) {
+        match if self.own.contains(slot) { Some(identity.shard) } else { self.owner(slot) } {
             None => Route::Elsewhere("CLUSTERDOWN Hash slot not served".into()),
             Some(shard) if shard != identity.shard => {
                 let master = self.shards().find(|config| config.shard == shard).map(|config| config.master);

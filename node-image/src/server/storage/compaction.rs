@@ -9,7 +9,7 @@ use kv_heap::{HEAP, Plan};
 
 use super::rest::Rest;
 use crate::keyspace;
-use crate::memory::{self, Reading, Waste};
+use crate::memory::{self, Reading, SpareBuffers, Waste};
 use crate::server::Server;
 
 /// The bytes of data that are visited between two looks at the clock.
@@ -26,6 +26,8 @@ const LONGEST: Duration = Duration::from_millis(20);
 const TRUSTED: Duration = Duration::from_secs(1);
 /// For how much growth of the heap it is trusted at most. A running process can get a limit, or a lower one.
 const TRUSTED_GROWTH: u64 = 8 << 20;
+/// For how long a spare buffer of the stream stays unused at least. That spans a sync and its acknowledgement.
+const SPARED: Duration = Duration::from_secs(2);
 
 enum Job {
     /// `gained` is the result of the compaction before it, if there was one.
@@ -71,6 +73,8 @@ pub(crate) struct Compaction {
     /// The count of changes, and since when it has been the same.
     written: Option<(u64, Instant)>,
     rest: Rest,
+    /// When unused spare buffers were last freed.
+    trimmed: Option<Instant>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
     /// See [`Reading::is_crowded`].
@@ -120,6 +124,7 @@ impl Server {
     #[cold]
     pub(in crate::server) fn tend_memory(&mut self) {
         let mut now = self.read_memory();
+        self.limit_spares(&now);
         self.begin_job(&now);
         let growth = HEAP.grown() - self.storage.compaction.grown;
         if self.is_compacting() && now.is_tight() {
@@ -138,10 +143,21 @@ impl Server {
             if now.can_fill_unseen() { 0 } else { state.grown + interval.clamp(STEP as u64, 4 << 20) };
     }
 
+    fn limit_spares(&mut self, now: &Reading) {
+        let trimmed = self.storage.compaction.trimmed.get_or_insert(self.clock.instant);
+        if self.clock.instant >= *trimmed + SPARED {
+            *trimmed = self.clock.instant;
+            self.log.spares().for_each(SpareBuffers::trim);
+        }
+        self.log.spares().for_each(|spare| spare.limit(now.room_for_spares() as usize));
+    }
+
     fn read_memory(&mut self) -> Reading {
         let resident = memory::resident().anonymous;
         let has_transients = self.is_walking() || self.is_moving() || self.keyspace.lazyfree_pending() > 0;
-        let (used, maxmemory) = (self.used_memory() + self.tiering_buffers(), self.tunables.maxmemory);
+        let spare: u64 = self.log.spares().map(|spare| spare.bytes() as u64).sum();
+        let (used, maxmemory) =
+            (self.used_memory() + self.tiering_buffers() + spare, self.tunables.maxmemory);
         let state = &mut self.storage.compaction;
         let written = state.written.filter(|(changes, _)| *changes == self.stats.dirty);
         let (_, since) = *state.written.insert(written.unwrap_or((self.stats.dirty, self.clock.instant)));

@@ -83,15 +83,13 @@ impl Server {
     pub(crate) fn begin_tracking(&mut self, key: ClientKey, wishes: &Wishes<'_>) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let (id, most) = (client.id, self.tunables.query_buffer);
+        let listen = |prefix| self.tracking.prefixes.add(prefix, id);
         if let Some(tracker) = client.tracker_mut() {
-            tracker.adopt(wishes, most)?;
+            tracker.adopt(wishes, most, listen)?;
         } else {
             let mut tracker = Box::<Tracker>::default();
-            tracker.adopt(wishes, most)?;
+            tracker.adopt(wishes, most, listen)?;
             client.session.get_or_insert_default().tracker = Some(tracker);
-        }
-        for prefix in client.tracker().into_iter().flat_map(|tracker| &tracker.prefixes) {
-            self.tracking.prefixes.add(prefix, id);
         }
         if !self.tracking.is_used() {
             self.keyspace.list_changes(true);

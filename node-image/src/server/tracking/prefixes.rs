@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 /// Changed keys, each with the id of the client that changed it. `None` stands for several clients, or for the node.
 pub(super) type Written = BTreeMap<Box<[u8]>, Option<u64>>;
 
 /// The listeners of each prefix.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
-    listeners: BTreeMap<Arc<[u8]>, BTreeSet<u64>>,
+    /// The ids of each prefix are in order.
+    listeners: BTreeMap<Arc<[u8]>, SmallVec<[u64; 2]>>,
     written: BTreeMap<Arc<[u8]>, Written>,
 }
 
@@ -20,13 +23,22 @@ impl Prefixes {
         self.listeners.len()
     }
 
-    pub(super) fn add(&mut self, prefix: &Arc<[u8]>, id: u64) {
-        self.listeners.entry(Arc::clone(prefix)).or_default().insert(id);
+    /// Adds a listener. Returns the one copy of the prefix that all its listeners share.
+    pub(super) fn add(&mut self, prefix: Arc<[u8]>, id: u64) -> Arc<[u8]> {
+        let entry = self.listeners.entry(prefix);
+        let shared = Arc::clone(entry.key());
+        let ids = entry.or_default();
+        if let Err(place) = ids.binary_search(&id) {
+            ids.insert(place, id);
+        }
+        shared
     }
 
     pub(super) fn remove(&mut self, prefix: &[u8], id: u64) {
-        if let Some(ids) = self.listeners.get_mut(prefix) {
-            ids.remove(&id);
+        if let Some(ids) = self.listeners.get_mut(prefix)
+            && let Ok(place) = ids.binary_search(&id)
+        {
+            ids.remove(place);
             if ids.is_empty() {
                 self.listeners.remove(prefix);
             }
@@ -79,7 +91,7 @@ mod tests {
         for _ in 0..500 {
             let (all, key) = ((0..12).map(|id| (id, word())).collect::<Vec<_>>(), word());
             let mut prefixes = Prefixes::default();
-            all.iter().for_each(|(id, prefix)| prefixes.add(prefix, *id));
+            all.iter().for_each(|(id, prefix)| drop(prefixes.add(Arc::clone(prefix), *id)));
             prefixes.note(&key, None);
             let mut told: Vec<u64> = prefixes.take_written().into_iter().flat_map(|(_, ids)| ids).collect();
             told.sort_unstable();

@@ -7,8 +7,12 @@ use super::prefixes::overlap;
 use crate::command::CommandError;
 use crate::server::ClientKey;
 
-/// The memory of a prefix, besides its bytes.
+/// The memory of a prefix that has one listener, besides its bytes.
 const OVERHEAD: usize = 128;
+/// What a prefix takes of each listener: a reference into the node's table.
+const REFERENCE: usize = 24;
+/// Bytes of a prefix beyond these count as its listener's, too, so that `maxmemory-clients` bounds the table.
+const USUAL: usize = 64;
 
 /// The keys that a client hears of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,19 +64,27 @@ pub struct Tracker {
     pub(super) prefixes: BTreeSet<Arc<[u8]>>,
     pub(super) exception: Exception,
     bytes: usize,
+    /// The memory of the prefixes, with that in the node's table.
+    total: usize,
 }
 
 impl Tracker {
-    /// Takes the options of `CLIENT TRACKING ON`. The prefixes may take `most` bytes.
+    /// Takes the options of `CLIENT TRACKING ON`. The prefixes may take `most` bytes. `listen` gets each new one, and returns the
+    /// copy to keep.
     /// Fails if prefixes overlap or are too large. Nothing changes then.
-    pub(super) fn adopt(&mut self, wishes: &Wishes<'_>, most: usize) -> Result<(), CommandError> {
+    pub(super) fn adopt(
+        &mut self,
+        wishes: &Wishes<'_>,
+        most: usize,
+        listen: impl FnMut(Arc<[u8]>) -> Arc<[u8]>,
+    ) -> Result<(), CommandError> {
         let overlaps = |one: &[u8], kind: &str, other: &[u8]| {
             let (one, other) = (String::from_utf8_lossy(one), String::from_utf8_lossy(other));
             CommandError::text(format!(
                 "ERR Prefix '{one}' overlaps with {kind} prefix '{other}'. Prefixes for a single client must not overlap."
             ))
         };
-        let (mut new, mut bytes) = (BTreeSet::new(), self.bytes);
+        let (mut new, mut bytes, mut total) = (BTreeSet::new(), self.bytes, self.total);
         for prefix in &wishes.prefixes {
             if let Some(other) = overlap(&self.prefixes, prefix) {
                 return Err(overlaps(prefix, "an existing", other));
@@ -80,8 +92,9 @@ impl Tracker {
             if let Some(other) = overlap(&new, prefix) {
                 return Err(overlaps(other, "another provided", prefix));
             }
-            bytes += prefix.len() + OVERHEAD;
-            if bytes > most {
+            bytes += REFERENCE + prefix.len().saturating_sub(USUAL);
+            total += prefix.len() + OVERHEAD;
+            if total > most {
                 return Err(CommandError::text("ERR the prefixes are larger than client-query-buffer-limit"));
             }
             new.insert(Arc::from(*prefix));
@@ -89,9 +102,9 @@ impl Tracker {
         if wishes.mode == Mode::Broadcast && new.is_empty() {
             new.insert(Arc::default());
         }
-        self.prefixes.extend(new);
+        self.prefixes.extend(new.into_iter().map(listen));
         (self.mode, self.redirect, self.no_loop) = (wishes.mode, wishes.redirect, wishes.no_loop);
-        (self.bytes, self.is_broken) = (bytes, false);
+        (self.bytes, self.total, self.is_broken) = (bytes, total, false);
         Ok(())
     }
 
@@ -100,7 +113,7 @@ impl Tracker {
         self.prefixes.iter().map(AsRef::as_ref)
     }
 
-    /// Bytes that the prefixes take.
+    /// Bytes of the prefixes that count as the client's memory.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

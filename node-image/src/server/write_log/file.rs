@@ -22,7 +22,7 @@ use crate::{notice, warning};
 /// The append-only file, if it is on, and what is known of its rewrites.
 #[derive(Debug)]
 pub struct LogFile {
-    aof: Option<Aof>,
+    pub(super) aof: Option<Aof>,
     /// Files that `BGREWRITEAOF` writes while `appendonly` is off. They get the data of one moment, and no later writes.
     single: Option<Aof>,
     /// The lock that keeps other nodes in the same directory from the files. Taken when they are first used.

@@ -9,6 +9,8 @@ pub use file::LogFile;
 pub(super) use file::Unfinished;
 
 use crate::config::Config;
+use crate::memory::SpareBuffers;
+use crate::persist::aof::Aof;
 use crate::replication::{Absent, History};
 
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
@@ -152,6 +154,11 @@ impl Log {
         single.clear();
         self.single = single;
         self.note_data();
+    }
+
+    /// The spare buffers of the backlog and of the append-only file. Both grow until the next sync, here or at a replica, and then shrink.
+    pub(super) fn spares(&mut self) -> impl Iterator<Item = &mut SpareBuffers> {
+        std::iter::once(&mut self.history.backlog.spare).chain(self.file.aof.as_mut().and_then(Aof::spare))
     }
 
     /// Frees the buffer for a command that is kept back if it has become larger than `most` bytes.

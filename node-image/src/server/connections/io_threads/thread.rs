@@ -12,7 +12,7 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::post::Post;
 use crate::server::ClientKey;
-use crate::server::connections::input::{LINE, READ_BUFFER, ReadResult, read_once};
+use crate::server::connections::input::{GATHERED, LINE, ReadResult, read_once};
 use crate::server::connections::io::hung_up;
 use crate::tls::Socket;
 
@@ -69,8 +69,8 @@ impl Haul {
     fn emptied(mut self) -> Self {
         self.end = 0;
         self.parts.clear();
-        self.buffer.truncate(READ_BUFFER);
-        self.buffer.shrink_to(READ_BUFFER);
+        self.buffer.truncate(GATHERED);
+        self.buffer.shrink_to(GATHERED);
         self
     }
 
@@ -81,7 +81,7 @@ impl Haul {
     /// Enlarges an empty buffer for this number of bytes. Returns whether there is room.
     fn make_room(&mut self, bytes: usize) -> bool {
         if self.end == 0 && !self.has_room(bytes) {
-            self.buffer.resize(bytes.max(READ_BUFFER), 0);
+            self.buffer.resize(bytes.max(GATHERED), 0);
         }
         self.has_room(bytes)
     }
