@@ -17,7 +17,7 @@ RUN if [ "$KV_PROFILE" = dist ]; then \
 WORKDIR /src
 COPY . .
 ARG KV_COMMIT
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target,sharing=locked \
     case "$KV_PROFILE" in \
       dist) scripts/pgo ;; \
       release) cargo build --release --locked -p kv-node -p kv-operator -p kv-proxy -p kv-backup --bins ;; \

@@ -154,10 +154,11 @@ fuzz: ## Fuzz the node, with a nightly toolchain: each fuzzer for FUZZ_SECONDS (
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
-bench: dist ## Measure a node beside Valkey, and write docs/performance.md (QUICK=1: in some minutes, print only)
+bench: dist ## Measure a node and a shard beside Valkey and Redis, and write docs/performance.md (QUICK=1: in some minutes, print only)
 	eval "$$(scripts/tools $(TOOLS) jq)"
 	KV_PEER=$$(scripts/peer)
-	export KV_PEER
+	KV_PEER_REDIS=$$(scripts/peer redis)
+	export KV_PEER KV_PEER_REDIS
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/performance.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench-proxy $(BIN))

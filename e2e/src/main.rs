@@ -340,14 +340,14 @@ async fn bench(what: Bench) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints the section of the document as it writes it, also if some rows have failed.
+/// Prints the section of the document, and writes it unless a row has failed.
 fn compare(rows: &str, rounds: usize, scale: Scale, document: Option<&Path>) -> Result<(), String> {
     let bench = peer::Bench::find(scale).map_err(|error| error.to_string())?;
     let report = bench.report(rows, rounds).map_err(|error| error.to_string())?;
     let section = report.section();
     println!("{section}");
-    document.map_or(Ok(()), |path| write_section(path, &section))?;
-    report.complete().map_err(|error| error.to_string())
+    report.complete().map_err(|error| error.to_string())?;
+    document.map_or(Ok(()), |path| write_section(path, &section))
 }
 
 fn write_section(path: &Path, section: &str) -> Result<(), String> {

@@ -97,7 +97,9 @@ def quorum(servers: Servers) -> None:
 
 def shards(servers: Servers) -> None:
     with servers.cluster("shards", free_port(), shards=2, replicasPerShard=0) as node:
-        play(proxy_of(node), VISIT, 8)
+        play(proxy_of(node), VISIT + CATALOGUE, 8)
+        servers.scale("shards", 3)
+        until("slots to move", lambda: int(node.connect().info("kv_stream_bytes_slots_leaving")) > 0)
 
 
 def sites(servers: Servers) -> None:

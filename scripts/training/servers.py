@@ -100,6 +100,11 @@ class Servers:
             address.wait_for("loading", "0")
             yield address
 
+    def scale(self, name: str, shards: int) -> None:
+        """Asks a cluster for another number of shards."""
+        command = [str(self.programs / "kv-operator"), "local", "scale", "--dir", name, "--shards", str(shards)]
+        subprocess.run(command, cwd=self.folder, stdout=subprocess.DEVNULL, check=True)
+
     @contextmanager
     def cluster(self, name: str, port: int, **spec: object) -> Iterator[Address]:
         """A cluster with volumes and a password. The address is that of its first node."""

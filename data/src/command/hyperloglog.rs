@@ -4,8 +4,10 @@
 
 use std::cell::RefCell;
 use std::hash::BuildHasher;
+use std::hint::select_unpredictable as either;
 
 use foldhash::quality::RandomState;
+use smallvec::SmallVec;
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
@@ -49,6 +51,9 @@ const STALE: u8 = 0x80;
 const DENSE_LEN: usize = HEADER + REGISTERS * 6 / 8;
 /// The highest value that a register can have in the sparse form.
 const SPARSE_VALUE_MAX: u8 = 32;
+
+/// The sparse form of registers that are all zero.
+const EMPTY: &[u8] = &[0x7f, 0xff];
 
 /// The registers. Each holds the highest rank of the elements that chose it.
 type Registers = Vec<u8>;
@@ -151,11 +156,65 @@ fn runs_of(body: &[u8]) -> Result<Vec<Run>, CommandError> {
     if runs.iter().map(|(_, len)| len).sum::<usize>() == REGISTERS { Ok(runs) } else { Err(corrupt()) }
 }
 
-/// The runs after registers were raised to these ranks, and how many were lower. `places` must be in order, with one
-/// rank for each register.
-fn raised(runs: &[Run], places: &[(usize, u8)]) -> (Vec<Run>, usize) {
+/// A place between two runs of a sparse form: its offset, and the number of registers before it.
+type Cut = (usize, usize);
+
+/// From `start` on, passes the runs that end before a register. Returns the place after them, and that before the last one of zeros.
+fn seek(body: &[u8], start: Cut, register: usize) -> (Cut, Cut) {
+    let ((mut at, mut passed), mut zeros) = (start, start);
+    loop {
+        let (bytes, len, is_zero) = match *body.get(at..).unwrap_or_default() {
+            [byte, ..] if byte >> 6 != 1 => (1, usize::from(byte & either(byte < 0x80, 63, 3)), byte < 0x80),
+            [high, low, ..] => (2, usize::from(u16::from_be_bytes([high & 63, low])), true),
+            _ => break,
+        };
+        if passed + len >= register {
+            break;
+        }
+        zeros = either(is_zero, (at, passed), zeros);
+        (at, passed) = (at + bytes, passed + len + 1);
+    }
+    ((at, passed), zeros)
+}
+
+/// A sparse form after registers were raised to these ranks, and how many were lower; `None` if none was. It becomes dense beyond `most`
+/// bytes. Only the runs between the zeros around the registers are decoded. `places` must be in order, with one rank for each register.
+fn raise_sparse(
+    body: &[u8],
+    places: &[(usize, u8)],
+    most: usize,
+) -> Result<Option<(Vec<u8>, usize)>, CommandError> {
+    let (Some((first, _)), Some((last, _))) = (places.first(), places.last()) else { return Ok(None) };
+    let (_, (start, from)) = seek(body, (0, 0), *first);
+    let (before, rest) = body.split_at_checked(start).ok_or_else(corrupt)?;
+    let (mut rest, mut runs, mut end) = (Runs(rest), SmallVec::<[Run; 8]>::new(), from);
+    for (value, len) in rest.by_ref().take(REGISTERS) {
+        runs.push((value, len));
+        end += len;
+        if value == 0 && end - len > *last {
+            break;
+        }
+    }
+    let (runs, changed) = raised(&runs, from, places);
+    if changed == 0 && end > *last {
+        return Ok(None);
+    }
+    if seek(rest.0, (0, end), REGISTERS).0 != (rest.0.len(), REGISTERS) {
+        return Err(corrupt());
+    }
+    if let Some(mut bytes) = sparse_of(&runs, most.saturating_sub(before.len() + rest.0.len())) {
+        let changed_runs = bytes.split_off(HEADER);
+        return Ok(Some(([&bytes, before, &changed_runs, rest.0].concat(), changed)));
+    }
+    let registers =
+        Runs(before).chain(runs).chain(rest).flat_map(|(value, len)| std::iter::repeat_n(value, len));
+    Ok(Some((dense(&registers.collect::<Registers>()), changed)))
+}
+
+/// The runs, which begin with the register `from`, after registers were raised to these ranks; and how many were lower.
+fn raised(runs: &[Run], mut from: usize, places: &[(usize, u8)]) -> (Vec<Run>, usize) {
     let (mut after, mut changed) = (Vec::with_capacity(runs.len() + 2 * places.len()), 0);
-    let (mut places, mut from) = (places.iter().copied().peekable(), 0);
+    let mut places = places.iter().copied().peekable();
     for &(value, len) in runs {
         let end = from + len;
         while let Some((index, rank)) = places.next_if(|(index, _)| *index < end) {
@@ -338,6 +397,7 @@ fn sigma(share: f64) -> f64 {
 fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, key) = (ctx.at(), args.at(1));
     let places = args.from(2).iter().map(|element| place(element));
+    let most = ctx.keyspace.tuning().sparse_bytes;
     let changed = match ctx.keyspace.read_str(at, key)?.map(Sketch::of).transpose()? {
         Some(Sketch::Dense(body)) => {
             let higher: Vec<_> =
@@ -348,22 +408,16 @@ fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             higher.len()
         }
         known => {
-            let runs = match known {
-                Some(Sketch::Sparse(body)) => runs_of(body)?,
-                _ => vec![(0, REGISTERS)],
-            };
-            let mut places: Vec<_> = places.collect();
+            let (body, is_new) =
+                if let Some(Sketch::Sparse(body)) = known { (body, false) } else { (EMPTY, true) };
+            let mut places: SmallVec<[_; 8]> = places.collect();
             places.sort_unstable_by_key(|(index, rank)| (*index, std::cmp::Reverse(*rank)));
             places.dedup_by_key(|(index, _)| *index);
-            let (runs, changed) = raised(&runs, &places);
-            let changed = changed + usize::from(known.is_none());
-            if changed > 0 {
-                let registers = || runs.iter().flat_map(|(value, len)| std::iter::repeat_n(*value, *len));
-                let compact = sparse_of(&runs, ctx.keyspace.tuning().sparse_bytes);
-                let bytes = compact.unwrap_or_else(|| dense(&registers().collect::<Registers>()));
+            let empty = || (sparse_of(&[(0, REGISTERS)], most).unwrap_or_else(|| dense(&[])), 0);
+            raise_sparse(body, &places, most)?.or_else(|| is_new.then(empty)).map_or(0, |(bytes, changed)| {
                 ctx.keyspace.set_str(at, key, &bytes, Expire::Keep);
-            }
-            changed
+                changed + usize::from(is_new)
+            })
         }
     };
     ctx.changed(key, Event::String("pfadd"), changed);
@@ -517,22 +571,26 @@ mod tests {
 
     #[test]
     fn runs_that_are_raised_are_the_registers_that_are() {
-        let (mut random, mut registers, mut runs) =
-            (fastrand::Rng::with_seed(1), vec![0; REGISTERS], vec![(0, REGISTERS)]);
-        for _ in 0..20 {
-            // Few registers at both ends, so that runs are split and joined.
-            let chosen = (0..12).chain(REGISTERS - 12..REGISTERS).map(|index| (index, random.u8(..12)));
+        let (mut random, mut registers) = (fastrand::Rng::with_seed(1), vec![0; REGISTERS]);
+        let mut bytes = sparse(&registers, 3000).unwrap();
+        for round in 0..300 {
+            // Few registers at both ends and in the middle, so that runs are split and joined.
+            let chosen = (0..30)
+                .chain(9000..9030)
+                .chain(REGISTERS - 30..REGISTERS)
+                .map(|index| (index, random.u8(..)));
             let places: Vec<_> = chosen.filter(|(_, rank)| (1..4).contains(rank)).collect();
             let lower = places.iter().filter(|(index, rank)| registers[*index] < *rank).count();
             places.iter().for_each(|(index, rank)| registers[*index] = registers[*index].max(*rank));
-            let (after, changed) = raised(&runs, &places);
-            let bytes = sparse_of(&after, 3000).unwrap();
-            assert_eq!(
-                (Sketch::of(&bytes).unwrap().registers().unwrap(), changed),
-                (registers.clone(), lower)
-            );
-            assert_eq!(Some(&bytes), sparse(&registers, 3000).as_ref());
-            runs = runs_of(&bytes[HEADER..]).unwrap();
+            let body = &bytes[HEADER..];
+            let expected = sparse(&registers, 3000).unwrap();
+            let after = |most| raise_sparse(body, &places, most).unwrap();
+            assert_eq!(after(expected.len()), (lower > 0).then(|| (expected.clone(), lower)), "{round}");
+            assert_eq!(after(expected.len() - 1), (lower > 0).then(|| (dense(&registers), lower)));
+            for damaged in [&body[..body.len() - 1], &[body, &[0]].concat()] {
+                assert!(lower == 0 || raise_sparse(damaged, &places, 3000).is_err());
+            }
+            bytes = expected;
         }
     }
 

@@ -236,6 +236,8 @@ impl Page {
         &mut self,
         mut show: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
     ) {
+        let objects = self.objects.iter().flat_map(|objects| objects.list.iter().flatten());
+        objects.for_each(|object| object.value().warm());
         for index in 0..self.len() {
             let Some(entry) = self.entry(index) else { continue };
             let showing = self.value(index).map_or(Showing::Whole, Value::showing);

@@ -1,4 +1,4 @@
-//! LZF, the compression of strings in snapshots. It is fast: it takes two or three times as long as a copy.
+//! LZF, the compression of strings in snapshots.
 //!
 //! Source: the format that `lzf_d.c` of liblzf reads. A byte below 32 begins a run of literal bytes; their number is
 //! the byte plus one. Any other byte begins a copy of bytes that appeared up to 8192 bytes earlier. Its 3 high bits are
@@ -12,7 +12,8 @@ pub(super) const TOO_SHORT: usize = 20;
 const RATIO: u64 = 88;
 
 const RUN_MAX: usize = 32;
-const COPY_MIN: usize = 3;
+/// The format allows three bytes. Such copies save next to nothing, and take much of the time.
+const COPY_MIN: usize = 4;
 const COPY_MAX: usize = 264;
 const DISTANCE_MAX: usize = 8192;
 const TABLE_BITS: u32 = 13;
@@ -21,7 +22,7 @@ const PATIENCE: usize = 64;
 /// Compresses one string after the other.
 #[derive(Debug)]
 pub(super) struct Compressor {
-    /// For each hash, the last position of three bytes with this hash. Positions are counted over all strings, so the
+    /// For each hash, the last position of four bytes with this hash. Positions are counted over all strings, so the
     /// table need not be cleared between them.
     table: Box<[u32]>,
     /// The position at which the next string begins.
@@ -58,22 +59,19 @@ impl Compressor {
     /// Compresses `data`. Gives up when `out` becomes longer than `most`.
     fn fill(&mut self, data: &[u8], out: &mut Vec<u8>, most: usize) -> bool {
         let (mut at, mut run) = (0, 0);
-        while let Some(&[a, b, c]) = data.get(at..).and_then(<[u8]>::first_chunk) {
-            let hash =
-                (u32::from_le_bytes([a, b, c, 0]).wrapping_mul(0x9e37_79b1) >> (32 - TABLE_BITS)) as usize;
+        let word = |at: usize| data.get(at..)?.first_chunk::<COPY_MIN>().copied().map(u32::from_le_bytes);
+        while let Some(next) = word(at) {
+            let hash = (next.wrapping_mul(0x9e37_79b1) >> (32 - TABLE_BITS)) as usize;
             let Some(seen) = self.table.get_mut(hash) else { return false };
-            let before = std::mem::replace(seen, self.base + at as u32);
-            let earlier = before.checked_sub(self.base).map(|earlier| earlier as usize);
-            let copy = earlier
-                .filter(|&earlier| at - earlier <= DISTANCE_MAX)
-                .map_or(0, |earlier| common(data, earlier, at));
-            if copy < COPY_MIN {
+            let earlier = std::mem::replace(seen, self.base + at as u32).saturating_sub(self.base) as usize;
+            if word(earlier) != Some(next) || !(1..=DISTANCE_MAX).contains(&(at - earlier)) {
                 // The longer nothing has repeated, the more is skipped: such data is seldom worth the search.
                 at += 1 + (at - run) / PATIENCE;
                 continue;
             }
-            push_runs(out, data.get(run..at).unwrap_or_default());
-            push_copy(out, at - earlier.unwrap_or(at) - 1, copy - 2);
+            let copy = common(data, earlier, at);
+            push_runs(out, data.get(run..).unwrap_or_default(), at - run);
+            push_copy(out, at - earlier - 1, copy - 2);
             at += copy;
             run = at;
             if out.len() > most {
@@ -84,7 +82,7 @@ impl Compressor {
         if out.len() + rest.len() + rest.len().div_ceil(RUN_MAX) > most {
             return false;
         }
-        push_runs(out, rest);
+        push_runs(out, rest, rest.len());
         true
     }
 }
@@ -103,8 +101,17 @@ fn common(data: &[u8], earlier: usize, at: usize) -> usize {
     equal + pairs.take(COPY_MAX - equal).take_while(|(a, b)| a == b).count()
 }
 
-fn push_runs(out: &mut Vec<u8>, bytes: &[u8]) {
-    for run in bytes.chunks(RUN_MAX) {
+/// Appends the first `len` bytes as they are.
+#[inline]
+fn push_runs(out: &mut Vec<u8>, bytes: &[u8], len: usize) {
+    if let (..=RUN_MAX, Some(block)) = (len, bytes.first_chunk::<RUN_MAX>()) {
+        // A whole block is copied faster than a part of it.
+        let end = out.len() + len + usize::from(len > 0);
+        out.push((len as u8).wrapping_sub(1));
+        out.extend_from_slice(block);
+        return out.truncate(end);
+    }
+    for run in bytes.get(..len).unwrap_or_default().chunks(RUN_MAX) {
         out.push(run.len() as u8 - 1);
         out.extend_from_slice(run);
     }
@@ -202,7 +209,7 @@ mod tests {
         assert_eq!(round_trip(&mut compressor, &[b'x'; 20]), None, "too short to be worth it");
         assert!(round_trip(&mut compressor, &[b'x'; 64]).unwrap() <= 8);
         let numbers: Vec<u8> = (0..20_000).flat_map(|n: u32| n.to_string().into_bytes()).collect();
-        assert!(round_trip(&mut compressor, &numbers).unwrap() < numbers.len() * 3 / 4);
+        assert!(round_trip(&mut compressor, &numbers).unwrap() < numbers.len() * 4 / 5);
         let noise: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(10_000).collect();
         assert_eq!(round_trip(&mut compressor, &noise), None);
     }

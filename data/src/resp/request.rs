@@ -191,6 +191,13 @@ impl RequestParser {
         outcome
     }
 
+    /// Whether a part of a request was read. The next call then needs the same [`Request`].
+    #[inline]
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.pending.is_some()
+    }
+
     /// Forgets the incomplete request. It will be parsed from its start again.
     pub fn restart(&mut self) {
         self.pending = None;

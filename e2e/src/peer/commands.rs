@@ -130,7 +130,7 @@ struct Command {
 fn all() -> Vec<Command> {
     use Data::{Hash, Hashes, Large, List, Many, Places, Rankings, Set, Sketch, Sorted, Stream, Strings};
     let row =
-        |name, data, request, cost| Command { name, data, request, cost, effect: Effect::Reads, goal: 1.0 };
+        |name, data, request, cost| Command { name, data, request, cost, effect: Effect::Reads, goal: 1.15 };
     let write =
         |name, data, request, cost| Command { effect: Effect::Writes, ..row(name, data, request, cost) };
     let remove = |name, data, request, one_in| Command {

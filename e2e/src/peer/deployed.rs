@@ -49,8 +49,8 @@ impl Mode {
         let both = |load, goal| [false, true].map(|through_proxy| Case { load, through_proxy, goal });
         let reads = |pipeline, requests| Load { requests, ..Load::strings("GET", pipeline, scale) };
         let small = both(writes(scale), Goal::Ratio(1.3));
-        // A turn writes as much as the data has, so each has its share of rewrites.
-        let large = Load { requests: scale.served_keys, bytes: 1000, ..writes(scale) };
+        // A turn writes three times as much as the data has, so none goes without a rewrite.
+        let large = Load { requests: 3 * scale.served_keys, bytes: 1000, ..writes(scale) };
         match self {
             Self::Quorum => small.into(),
             Self::Async => both(reads(1, scale.requests / 12), Goal::None)

@@ -47,7 +47,11 @@ struct Master<'a> {
 
 impl Master<'_> {
     fn start(&self) -> Result<Server> {
-        Server::load(&self.program, self.snapshot, &["--repl-diskless-sync-delay", "0"])
+        Server::load(
+            &self.program,
+            self.snapshot,
+            &["--repl-diskless-sync-delay", "0", "--rdbcompression", "no"],
+        )
     }
 
     /// Seconds until a new server has loaded the snapshot.

@@ -41,7 +41,7 @@ impl Columns {
              `make bench` measured this on {machine}. The servers take turns. A cell has the median of its turns, and their range. \
              The ratio is our median divided by that of the better peer.\n\n\
              Unless a table says otherwise, the server has core {SERVER_CORE}, and {CONNECTIONS} clients on core {CLIENT_CORE} choose \
-             at random among 100,000 keys with 64-byte values. The *floor* is a server that reads requests and writes fixed replies \
+             at random among 100,000 keys with 64-byte values, or 1,000 with 10 kB. The *floor* is a server that reads requests and writes fixed replies \
              of the real size. *Over the floor* is our processor time divided by the floor's.\n"
         );
         for group in Group::ALL {
@@ -119,7 +119,9 @@ fn introduction(group: Group, rows: &[&Figures]) -> String {
              `kv-operator local`. All servers have cluster mode, an append-only file (`everysec`), a password, and values of random \
              words. TLS also covers replication. Replicas and proxy share the clients' core.\n\n\
              `Async` has one replica. `Quorum` has two, and `copies: 2`; the peers then have two replicas, and do not wait for them. \
-             The proxy is kv-proxy for all servers, and its time is not counted. The floor has TLS where the row has."
+             The proxy is kv-proxy for all servers, and its time is not counted. The floor has TLS where the row has.\n\n\
+             Turns with 1000 bytes include rewrites of the file. The peers compress these, and kv-node by default does not when they \
+             come so often. Most turns with 64 bytes have none. For writes, a master's idle time between its turns counts, too."
             .into(),
         Group::Waiting => "Waiting for a replica\n\n\
              `SET` at pipeline 16 in a second of the clock, on such shards with two replicas. In place of `Quorum`, the clients of the \
@@ -128,7 +130,7 @@ fn introduction(group: Group, rows: &[&Figures]) -> String {
         Group::Loading => "Loading and full synchronisation\n\n\
              The servers have both cores, and values of random words. All load the same snapshot of kv-node from the page cache, timed from the \
              start of the process. A synchronisation lasts from `REPLICAOF` until a replica of the same program has all keys, with \
-             `repl-diskless-sync-delay 0` and `repl-diskless-load swapdb`."
+             `repl-diskless-sync-delay 0` and `repl-diskless-load swapdb`, and without compression. Sizes are those in memory."
             .into(),
         Group::Others => "Memory, threads and pauses\n\n\
              With `io-threads`, and while slots move, the servers have both cores. Snapshots, full sync, moves and latencies \

@@ -243,7 +243,7 @@ impl Attach {
 
 fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Result<Outcome> {
     let accept_within = target.timeout.min(Duration::from_secs(2));
-    let options = Options { from: target.from, accept_within, timeout: target.timeout, buffer: 64 * 1024 };
+    let options = Options { from: target.from, accept_within, timeout: target.timeout, buffer: 256 * 1024 };
     let connection = outside::open(&target.parent, options).map_err(|error| match error {
         DialError::NoAddress => io::Error::other("the address of the parent is not known"),
         error => io::Error::other(error),

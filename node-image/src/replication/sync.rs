@@ -12,7 +12,7 @@ use crate::persist::snapshot::Walker;
 use crate::server::ClientKey;
 
 /// Bytes that are serialised at a time. Clients wait for as long as that takes, and larger parts are not faster.
-const STEP_BYTES: usize = 32 * 1024;
+const STEP_BYTES: usize = 64 * 1024;
 
 /// A snapshot for the replicas that asked for one.
 #[derive(Debug)]

@@ -66,6 +66,23 @@ fn a_rewrite_under_load_loses_nothing() {
 }
 
 #[test]
+fn a_base_that_soon_follows_another_is_compressed_only_on_request() {
+    let mut node = Process::node(&["--appendonly", "yes", "--auto-aof-rewrite-min-size", "400kb"]);
+    let base_after = |request: &[&str], rewrites: &str| {
+        let () = node.run(request).unwrap();
+        until("the rewrite is done", || node.info("aof_rewrites") == rewrites);
+        node.info("aof_base_size").parse::<usize>().unwrap()
+    };
+    let value = "x".repeat(500_000);
+    assert!(base_after(&["SET", "k", &value], "1") < 50_000);
+    assert!(base_after(&["SET", "k", &value], "2") > 500_000);
+    assert!(base_after(&["BGREWRITEAOF"], "3") < 50_000);
+    node.kill();
+    node.restart();
+    assert!(node.run::<String>(&["GET", "k"]).unwrap() == value);
+}
+
+#[test]
 fn a_real_redis_reads_the_append_only_file() {
     let mut node = Process::node(&["--appendonly", "yes"]);
     let () = node.run(&["SET", "a", "1"]).unwrap();

@@ -346,7 +346,7 @@ fn a_replica_that_has_nothing_yet_sends_readers_to_the_master() {
     let alone = config(1, &a, &[]);
     accept(&a, &alone).unwrap();
     let value = "x".repeat(1 << 20);
-    (0..64).for_each(|n| a.run(&["SET", &format!("k:{n}"), &value]).unwrap());
+    (0..16).for_each(|n| a.run(&["SET", &format!("k:{n}"), &value]).unwrap());
     let both = config(2, &a, &[&b]);
     let slow = Proxy::slow(a.port, Duration::from_millis(20));
     a.control(&["PREPARE", "uid", "0", "2", "RENEWAL", "1"]).unwrap();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kv_core::directive::OutputLimit;
+use smallvec::SmallVec;
 
 pub use held::Held;
 pub use kind::{Account, Blocked, ClientKey, Kind, Replies, User};
@@ -148,7 +149,7 @@ pub struct Client {
     /// A reply of this tick is only valid if this node still has its lease.
     pub(in crate::server) needs_lease: bool,
     /// The ranges of `output` that were added in this tick and show no data, such as messages.
-    plain: Vec<Range<usize>>,
+    plain: SmallVec<[Range<usize>; 1]>,
     /// `CLIENT NO-EVICT`: the client is not closed because of `maxmemory-clients`.
     pub no_evict: bool,
     /// `CLIENT NO-TOUCH`: reads do not change the record of use of keys.
@@ -253,7 +254,7 @@ impl Client {
             awaits_bus: 0..0,
             tells: false,
             needs_lease: false,
-            plain: Vec::new(),
+            plain: SmallVec::new(),
             no_evict: false,
             no_touch: false,
             fetching: Default::default(),

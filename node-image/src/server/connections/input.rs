@@ -600,27 +600,35 @@ impl Server {
             .map_or_else(|| client.request_limits(&self.tunables), |(_, limits)| limits);
         let most = if client.user == User::Nobody { 1 } else { BATCH };
         let (table, usual) = (client.table(), !client.sentinel);
+        // The client keeps only a request that is incomplete.
+        let mut begun = Some(std::mem::take(&mut client.request)).filter(|_| client.parser.has_begun());
         for count in 0..most {
-            match client.parser.parse(input, start, &limits, &mut client.request) {
-                Ok(Parsed::Incomplete) => return (count, Stop::Incomplete),
-                Ok(Parsed::Complete) => {}
-                Err(error) => return (count, Stop::Error(error)),
-            }
-            start = client.request.end;
             if batch.requests.len() == count {
                 batch.requests.push(Parsing::default());
             }
-            if let Some(place) = batch.requests.get_mut(count) {
-                std::mem::swap(&mut place.request, &mut client.request);
-                let name = match place.request.args.first() {
-                    Some(range) => input.get(range.clone()),
-                    None => place.request.inline.first().map(Vec::as_slice),
-                };
-                place.spec = name.and_then(|name| match usual {
-                    true => batch.recent.lookup(name),
-                    false => table.lookup(name).filter(|_| !batch.recent.is_blind),
-                });
+            let Some(Parsing { request, spec }) = batch.requests.get_mut(count) else {
+                return (count, Stop::Full);
+            };
+            if let Some(begun) = begun.take() {
+                *request = begun;
             }
+            match client.parser.parse(input, start, &limits, request) {
+                Ok(Parsed::Complete) => start = request.end,
+                other => {
+                    if client.parser.has_begun() {
+                        client.request = std::mem::take(request);
+                    }
+                    return (count, other.map_or_else(Stop::Error, |_| Stop::Incomplete));
+                }
+            }
+            let name = match request.args.first() {
+                Some(range) => input.get(range.clone()),
+                None => request.inline.first().map(Vec::as_slice),
+            };
+            *spec = name.and_then(|name| match usual {
+                true => batch.recent.lookup(name),
+                false => table.lookup(name).filter(|_| !batch.recent.is_blind),
+            });
         }
         (most, Stop::Full)
     }

@@ -11,7 +11,7 @@ use crate::server::{ClientKey, Kind, Server};
 
 /// The most bytes to write at a time to a replica or a target of slots. These receive all data in a row, so other
 /// clients must get turns in between.
-const REPLICA_BUDGET: usize = 64 * 1024;
+const REPLICA_BUDGET: usize = 128 * 1024;
 
 /// The result of writing to a client.
 #[derive(Clone, Copy, Default)]

@@ -11,7 +11,7 @@ use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, Syn
 use crate::server::{ClientKey, Kind, Server};
 use crate::{notice, warning};
 
-/// If more bytes of a snapshot wait in a replica's buffer, the snapshot pauses.
+/// So many bytes of a snapshot may wait in a replica's buffer before they count against it. Writes add to them while the snapshot pauses.
 const SNAPSHOT_AHEAD: usize = 4 * 1024 * 1024;
 
 /// How long writes are held for a replica that receives nothing, while memory is short.
@@ -398,7 +398,9 @@ impl Server {
             let client = self.clients.get(*key);
             client.and_then(|client| Some((client, client.feed()?))).is_some_and(|(client, feed)| {
                 let silence = now.saturating_duration_since(feed.acked_at);
-                !feed.silent && silence > STUCK && self.lacks_much(client, feed)
+                let holds_snapshot =
+                    feed.state == FeedState::Snapshot && feed.file.is_none() && client.pending() > 0;
+                !feed.silent && silence > STUCK && (holds_snapshot || self.lacks_much(client, feed))
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
@@ -499,9 +501,9 @@ impl Server {
         self.clients.queue_write(key);
     }
 
-    /// Whether a receiver keeps up with the snapshot.
+    /// Whether a receiver keeps up with the snapshot. Its socket has the reserve: here it would be copied again, and leave the processor's caches.
     fn has_room(&self, key: ClientKey) -> bool {
-        self.clients.get(key).is_none_or(|client| client.pending() < SNAPSHOT_AHEAD)
+        self.clients.get(key).is_none_or(|client| client.pending() == 0)
     }
 
     /// Whether the snapshot can continue now. Otherwise it waits for its receivers or the disk.

@@ -12,7 +12,8 @@ const SPARE: u64 = 16 << 20;
 /// The last result of the check for short memory.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Shortage {
-    is_short: bool,
+    /// The bytes that were free.
+    free: u64,
     /// The time of the check, and the offset of the stream at that time.
     seen: Option<(Instant, u64)>,
 }
@@ -21,12 +22,13 @@ impl Shortage {
     /// How long a result is valid.
     const FOR: Duration = Duration::from_millis(100);
 
-    /// A result is valid until this many bytes were written. The memory they take is a few times that.
-    const WRITTEN: u64 = SPARE / 8;
+    /// A result is valid until this part of the free memory was written, or an eighth of [`SPARE`]. During a snapshot a write copies a
+    /// page, which has some dozen times its size.
+    const WRITTEN_PART: u64 = 128;
 
     fn holds(&self, now: Instant, offset: u64) -> bool {
-        self.seen
-            .is_some_and(|(then, at)| now < then + Self::FOR && offset.saturating_sub(at) < Self::WRITTEN)
+        let most = (self.free / Self::WRITTEN_PART).max(SPARE / 8);
+        self.seen.is_some_and(|(then, at)| now < then + Self::FOR && offset.saturating_sub(at) < most)
     }
 }
 
@@ -35,9 +37,9 @@ impl Server {
     pub(in crate::server) fn is_short_of_memory(&mut self) -> bool {
         let (now, offset) = (self.clock.instant, self.log.offset());
         if !self.storage.shortage.holds(now, offset) {
-            let is_short = memory::free().is_some_and(|free| free < SPARE);
-            self.storage.shortage = Shortage { is_short, seen: Some((now, offset)) };
+            let free = memory::free().unwrap_or(u64::MAX);
+            self.storage.shortage = Shortage { free, seen: Some((now, offset)) };
         }
-        self.storage.shortage.is_short
+        self.storage.shortage.free < SPARE
     }
 }

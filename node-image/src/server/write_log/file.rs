@@ -3,7 +3,7 @@
 use std::fmt::{Display, Write as _};
 use std::fs::File;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kv_core::directive::{self, Value};
 use kv_core::id::Epoch;
@@ -19,6 +19,11 @@ use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
 use crate::server::{Clock, Kind, Server};
 use crate::{notice, warning};
 
+/// A base is short-lived if the rewrite before it began less than this ago.
+const SHORT_LIFE: Duration = Duration::from_secs(60);
+/// Such a base is not compressed if the volume has room for so many times the data. It, its successor and their growth need four.
+const AMPLE: u64 = 8;
+
 /// The append-only file, if it is on, and what is known of its rewrites.
 #[derive(Debug)]
 pub struct LogFile {
@@ -30,6 +35,8 @@ pub struct LogFile {
     location: AofLocation,
     policy: FsyncPolicy,
     rewrites: Runs,
+    /// When the last rewrite began.
+    rewritten_at: Option<Instant>,
     /// `BGREWRITEAOF` was requested while a snapshot was running.
     rewrite_scheduled: bool,
     /// A rewrite is due, and waits until the present file is synced.
@@ -81,6 +88,7 @@ impl LogFile {
             location: location(config),
             policy: policy(config),
             rewrites: Runs::default(),
+            rewritten_at: None,
             rewrite_scheduled: false,
             rewrite_due: false,
             failing: false,
@@ -106,6 +114,7 @@ impl LogFile {
     /// Counts the start of a rewrite. The commands that follow go to a new file, which has named no time yet.
     fn begin_rewrite(&mut self, now: Instant) {
         self.rewrites.begin(now);
+        self.rewritten_at = Some(now);
         self.stamped = self.stamped.map(|_| 0);
     }
 
@@ -337,21 +346,40 @@ impl Server {
         if self.is_walking() {
             return Ok(());
         }
+        let mut base_options = self.base_options();
+        base_options.format.compress &= self.log.file.rewrite_scheduled || self.is_base_worth_compressing();
         (self.log.file.rewrite_scheduled, self.log.file.rewrite_due) = (false, false);
         if self.replication.link().is_none() {
             self.log.set_stream_db(None);
         }
-        let (aux, base_options) = (self.snapshot_aux(), self.base_options());
+        let (aux, usual) = (self.snapshot_aux(), self.base_options());
         let file = &mut self.log.file;
         file.begin_rewrite(self.clock.instant);
         let begun = match &mut file.aof {
-            Some(aof) => aof.start_rewrite(&mut self.keyspace, &aux),
+            Some(aof) => {
+                aof.set_base_options(base_options);
+                let begun = aof.start_rewrite(&mut self.keyspace, &aux);
+                aof.set_base_options(usual);
+                begun
+            }
             None => file.begin_single(&self.config, &mut self.keyspace, &aux, base_options),
         };
         if begun.is_err() {
             file.rewrites.end(self.clock.instant, false);
         }
         begun
+    }
+
+    /// Under heavy writes a base is replaced within seconds, and to compress it takes about as long as those writes. A smaller base
+    /// would also be replaced sooner.
+    fn is_base_worth_compressing(&self) -> bool {
+        let file = &self.log.file;
+        let free = || {
+            rustix::fs::statvfs(file.location.dir())
+                .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        };
+        file.rewritten_at.is_none_or(|last| self.clock.instant > last + SHORT_LIFE)
+            || free() / AMPLE < self.keyspace.used_memory() as u64
     }
 
     /// Checks whether a rewrite is due.
