@@ -214,13 +214,13 @@ fn a_subscriber_in_resp2_may_redirect_to_itself() {
 }
 
 #[test]
-fn short_prefixes_cost_a_client_little_and_long_ones_count() {
+fn prefixes_add_little_to_tot_mem_and_all_of_their_memory_to_the_limit_of_clients() {
     let node = Process::node(&[]);
-    let memory_with = |prefixes: Vec<String>| -> usize {
-        let info = caching(&node, &format!("BCAST PREFIX {}", prefixes.join(" PREFIX "))).run("CLIENT INFO");
-        info.split(' ').find_map(|field| field.strip_prefix("tot-mem=")?.parse().ok()).unwrap()
-    };
-    let many = memory_with((0..10_000).map(|n| format!("{n:040}")).collect());
-    assert!((160_000..290_000).contains(&many), "{many}");
-    assert!(memory_with(vec!["x".repeat(1_000_000)]) > 990_000);
+    let prefixes: Vec<_> = (0..10_000).map(|n| format!("PREFIX {n:040}")).collect();
+    let mut client = caching(&node, &format!("BCAST {}", prefixes.join(" ")));
+    let info = client.run("CLIENT INFO");
+    let own: usize = info.split(' ').find_map(|field| field.strip_prefix("tot-mem=")?.parse().ok()).unwrap();
+    assert!((160_000..290_000).contains(&own), "{own}");
+    let () = node.run(&["CONFIG", "SET", "maxmemory-clients", "1mb"]).unwrap();
+    until("the client is evicted", || node.info("evicted_clients") == "1");
 }

@@ -99,7 +99,9 @@ impl Chunks {
     /// The only chunk of a small list, or `None` if the list must keep its chunks.
     fn only(&mut self) -> Option<Packed> {
         let is_one = !self.is_large && self.chunks.len() <= 1 && self.shown.all().next().is_none();
-        is_one.then(|| self.chunks.pop_front().unwrap_or_default())
+        let mut only = is_one.then(|| self.chunks.pop_front().unwrap_or_default())?;
+        only.tighten();
+        Some(only)
     }
 
     fn push(&mut self, end: End, element: &Encoded<'_>) {

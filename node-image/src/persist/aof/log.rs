@@ -304,7 +304,7 @@ impl Log {
                 self.aside.push_front(piece);
                 return Err(error);
             }
-            piece.shrink_to(MOST_AT_ONCE);
+            piece.shrink_to(2 * PIECE);
             self.spare.put(piece);
         }
         self.seal();

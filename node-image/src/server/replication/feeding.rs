@@ -384,11 +384,14 @@ impl Server {
         self.set_congested(is_congested || self.awaits_disk());
     }
 
-    /// Whether much memory is used for this replica alone.
+    /// Whether much memory is used for this replica alone, or soon will be: while a snapshot waits for it, writes copy their pages.
     fn lacks_much(&self, client: &crate::server::Client, feed: &Feed) -> bool {
         let backlog = &self.log.history().backlog;
         let stream = if feed.needs_backlog() { backlog.end().saturating_sub(feed.position) } else { 0 };
-        client.pending() >= SNAPSHOT_AHEAD || stream > self.tunables.backlog.max(SNAPSHOT_AHEAD) as u64
+        let holds_snapshot = feed.state == FeedState::Snapshot && feed.file.is_none() && client.wants_write;
+        holds_snapshot
+            || client.pending() >= SNAPSHOT_AHEAD
+            || stream > self.tunables.backlog.max(SNAPSHOT_AHEAD) as u64
     }
 
     /// Closes replicas that have received nothing for long, so that writes need not wait for them.
@@ -398,9 +401,7 @@ impl Server {
             let client = self.clients.get(*key);
             client.and_then(|client| Some((client, client.feed()?))).is_some_and(|(client, feed)| {
                 let silence = now.saturating_duration_since(feed.acked_at);
-                let holds_snapshot =
-                    feed.state == FeedState::Snapshot && feed.file.is_none() && client.pending() > 0;
-                !feed.silent && silence > STUCK && (holds_snapshot || self.lacks_much(client, feed))
+                !feed.silent && silence > STUCK && self.lacks_much(client, feed)
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();

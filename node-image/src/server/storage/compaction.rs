@@ -77,8 +77,6 @@ pub(crate) struct Compaction {
     trimmed: Option<Instant>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
-    /// See [`Reading::is_tight`].
-    is_tight: bool,
     /// See [`Reading::is_crowded`].
     pub(super) is_crowded: bool,
     /// See [`Reading::is_exhausted`].
@@ -175,28 +173,27 @@ impl Server {
         };
         state.waste.note(&now);
         (state.is_crowded, state.is_exhausted) = (now.is_crowded(), now.is_exhausted());
-        (state.is_tight, state.room_for_clients) = (now.is_tight(), now.room_for_clients());
+        state.room_for_clients = now.room_for_clients();
         now
     }
 
     fn begin_job(&mut self, now: &Reading) {
         // During a full synchronisation the parent's data looks like waste, and the old data is about to go.
         let is_syncing = self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing);
-        let waits = is_syncing || self.compaction_gives_way();
+        // While there is room, a snapshot comes first: a replica may wait for it, and its buffers look like waste.
+        let gives_way = self.is_walking() && !now.is_tight();
         let state = &mut self.storage.compaction;
+        if gives_way && state.is_running() {
+            state.job = None;
+        }
         if state.job.is_some() {
             return;
         }
         if state.waste.needs_purge(now) {
             state.job = Some(Job::purge(None));
-        } else if !waits && state.waste.needs_compaction(now) {
+        } else if !is_syncing && !gives_way && state.waste.needs_compaction(now) {
             state.job = Some(Job::Compact { plan: HEAP.plan(), pass: keyspace::Compaction::default() });
         }
-    }
-
-    /// While there is room, a snapshot comes first: a replica may wait for it, and its buffers look like waste.
-    fn compaction_gives_way(&self) -> bool {
-        self.is_walking() && !self.storage.compaction.is_tight
     }
 
     /// Whether a purge or a compaction has begun and not ended.
@@ -206,10 +203,7 @@ impl Server {
 
     /// Whether its next slice is due.
     pub(in crate::server) fn can_compact(&self) -> bool {
-        let state = &self.storage.compaction;
-        self.is_compacting()
-            && state.rest.is_over(self.clock.instant)
-            && !(state.is_running() && self.compaction_gives_way())
+        self.is_compacting() && self.storage.compaction.rest.is_over(self.clock.instant)
     }
 
     /// The work of one tick.

@@ -11,8 +11,6 @@ use crate::server::ClientKey;
 const OVERHEAD: usize = 128;
 /// What a prefix takes of each listener: a reference into the node's table.
 const REFERENCE: usize = 24;
-/// Bytes of a prefix beyond these count as its listener's, too, so that `maxmemory-clients` bounds the table.
-const USUAL: usize = 64;
 
 /// The keys that a client hears of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,8 +62,6 @@ pub struct Tracker {
     pub(super) prefixes: BTreeSet<Arc<[u8]>>,
     pub(super) exception: Exception,
     bytes: usize,
-    /// The memory of the prefixes, with that in the node's table.
-    total: usize,
 }
 
 impl Tracker {
@@ -84,7 +80,7 @@ impl Tracker {
                 "ERR Prefix '{one}' overlaps with {kind} prefix '{other}'. Prefixes for a single client must not overlap."
             ))
         };
-        let (mut new, mut bytes, mut total) = (BTreeSet::new(), self.bytes, self.total);
+        let (mut new, mut bytes) = (BTreeSet::new(), self.bytes);
         for prefix in &wishes.prefixes {
             if let Some(other) = overlap(&self.prefixes, prefix) {
                 return Err(overlaps(prefix, "an existing", other));
@@ -92,9 +88,8 @@ impl Tracker {
             if let Some(other) = overlap(&new, prefix) {
                 return Err(overlaps(other, "another provided", prefix));
             }
-            bytes += REFERENCE + prefix.len().saturating_sub(USUAL);
-            total += prefix.len() + OVERHEAD;
-            if total > most {
+            bytes += prefix.len() + OVERHEAD;
+            if bytes > most {
                 return Err(CommandError::text("ERR the prefixes are larger than client-query-buffer-limit"));
             }
             new.insert(Arc::from(*prefix));
@@ -104,7 +99,7 @@ impl Tracker {
         }
         self.prefixes.extend(new.into_iter().map(listen));
         (self.mode, self.redirect, self.no_loop) = (wishes.mode, wishes.redirect, wishes.no_loop);
-        (self.bytes, self.total, self.is_broken) = (bytes, total, false);
+        (self.bytes, self.is_broken) = (bytes, false);
         Ok(())
     }
 
@@ -113,10 +108,15 @@ impl Tracker {
         self.prefixes.iter().map(AsRef::as_ref)
     }
 
-    /// Bytes of the prefixes that count as the client's memory.
+    /// Bytes that the prefixes take if no other client has them. Limits go by this.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The part of [`Tracker::bytes`] in the node's table, which all clients share. As in Valkey, `tot-mem` leaves it out.
+    pub(in crate::server) fn shared_bytes(&self) -> usize {
+        self.bytes.saturating_sub(self.prefixes.len() * REFERENCE)
     }
 
     /// `CLIENT CACHING`: the next command is an exception from the mode. Within a transaction the rest of it is.

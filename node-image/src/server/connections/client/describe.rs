@@ -79,7 +79,7 @@ impl Client {
             open.map_or(0, Transaction::bytes),
             self.pending(),
             self.pending(),
-            self.memory(),
+            self.memory() - self.tracker().map_or(0, |tracker| tracker.shared_bytes()),
             if self.wants_write { "rw" } else { "r" },
             self.last_command,
             self.user_name(),
