@@ -141,6 +141,20 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
 }
 
 #[test]
+fn a_master_whose_memory_is_short_waits_for_no_tool_that_stops_reading_its_snapshot() {
+    let Some(group) = Group::with_memory(LIMIT) else { return };
+    let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
+    group.take(&master);
+    fill(&master, "key", OLD);
+    let mut tool = Wire::connect(&master);
+    assert_eq!(tool.run("REPLCONF capa eof"), "+OK");
+    tool.send(&["SYNC"]);
+    until("the snapshot has begun", || master.log().contains("Starting a snapshot"));
+    (0..2).for_each(|_| fill(&master, "key", OLD));
+    assert!(said(&master, "takes nothing: closing it"));
+}
+
+#[test]
 fn memory_that_was_freed_goes_back_to_the_system() {
     let node = Process::node(&[]);
     let empty = node.resident();

@@ -401,7 +401,9 @@ impl Server {
             let client = self.clients.get(*key);
             client.and_then(|client| Some((client, client.feed()?))).is_some_and(|(client, feed)| {
                 let silence = now.saturating_duration_since(feed.acked_at);
-                !feed.silent && silence > STUCK && self.lacks_much(client, feed)
+                // Whoever asked by SYNC acknowledges nothing, but a snapshot shows whether it reads.
+                let is_heard = !feed.silent || feed.state == FeedState::Snapshot;
+                is_heard && silence > STUCK && self.lacks_much(client, feed)
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();

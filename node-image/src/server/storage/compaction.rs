@@ -180,12 +180,9 @@ impl Server {
     fn begin_job(&mut self, now: &Reading) {
         // During a full synchronisation the parent's data looks like waste, and the old data is about to go.
         let is_syncing = self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing);
-        // While there is room, a snapshot comes first: a replica may wait for it, and its buffers look like waste.
+        // While there is room, no pass begins during a snapshot: a replica may wait for it, and its buffers look like waste.
         let gives_way = self.is_walking() && !now.is_tight();
         let state = &mut self.storage.compaction;
-        if gives_way && state.is_running() {
-            state.job = None;
-        }
         if state.job.is_some() {
             return;
         }
