@@ -11,7 +11,7 @@ use kv_core::spec::ClusterSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::crd::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus};
+use crate::crd::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, fields};
 use crate::engine::UNKNOWN_FIELDS;
 
 /// The paths of the fields that this release does not have.
@@ -40,13 +40,12 @@ pub(super) fn read(mut object: DynamicObject) -> Option<KvCluster> {
     let mut take = |part: &str| object.data.get_mut(part).map(Value::take).unwrap_or_default();
     let (spec, status) = (take("spec"), take("status"));
     let mut unknown = Vec::new();
-    let mut note = |path: serde_ignored::Path<'_>| unknown.push(format!("spec.{path}").replace(".?", ""));
-    let spec: Result<KvClusterSpec, _> =
-        serde_path_to_error::deserialize(serde_ignored::Deserializer::new(spec, &mut note));
+    let spec = fields::read::<KvClusterSpec>(spec, &mut unknown);
     let annotations = object.metadata.annotations.get_or_insert_default();
     annotations.retain(|name, _| ![FIELDS, VALUE].contains(&name.as_str()));
     if !unknown.is_empty() {
-        let mut shown = unknown.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+        let mut shown =
+            unknown.iter().take(SHOWN).map(|path| format!("spec.{path}")).collect::<Vec<_>>().join(", ");
         if unknown.len() > SHOWN {
             shown = format!("{shown} and {} more", unknown.len() - SHOWN);
         }

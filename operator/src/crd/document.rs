@@ -70,20 +70,12 @@ pub fn read(text: &str) -> Result<KvCluster, ReadError> {
         (None, Some(_)) => return Err(ReadError::OtherKinds(kinds)),
     };
     let mut unknown = Vec::new();
-    let mut note = |path: serde_ignored::Path<'_>| {
-        let path = path.to_string().replace(".?", "");
-        // Already checked. The typed object ignores these fields.
-        if !["apiVersion", "kind"].contains(&path.as_str()) {
-            unknown.push(path);
-        }
-    };
-    let cluster: KvCluster = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(
-        value, &mut note,
-    ))
-    .map_err(|error| ReadError::Field {
+    let cluster: KvCluster = super::fields::read(value, &mut unknown).map_err(|error| ReadError::Field {
         field: error.path().to_string(),
         reason: in_words(&error.inner().to_string()),
     })?;
+    // Already checked. The typed object ignores these fields.
+    unknown.retain(|path| !["apiVersion", "kind"].contains(&path.as_str()));
     if unknown.is_empty() { Ok(cluster) } else { Err(ReadError::UnknownFields(unknown)) }
 }
 

@@ -24,6 +24,7 @@ mod external;
 #[cfg(feature = "kubernetes")]
 mod external_ips;
 mod failover;
+pub(crate) mod fields;
 mod key_groups;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod kv_backup;

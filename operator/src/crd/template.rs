@@ -55,10 +55,8 @@ pub const GRACE: &str = "KV_STOP_GRACE_SECONDS";
 pub fn typed<K: DeserializeOwned + Serialize>(field: &str, value: &Value) -> Result<K, Vec<InvalidField>> {
     let invalid = |path: &str, reason: String| InvalidField { field: format!("{field}{path}"), reason };
     let mut unknown = Vec::new();
-    let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string().replace(".?", ""));
-    let read: K =
-        serde_path_to_error::deserialize(serde_ignored::Deserializer::new(value.clone(), &mut note))
-            .map_err(|error| vec![invalid(&format!(".{}", error.path()), error.inner().to_string())])?;
+    let read: K = super::fields::read(value.clone(), &mut unknown)
+        .map_err(|error| vec![invalid(&format!(".{}", error.path()), error.inner().to_string())])?;
     if !unknown.is_empty() {
         let unknown =
             unknown.iter().map(|path| invalid(&indexed(path), "Kubernetes has no such field".into()));
