@@ -28,6 +28,7 @@ help: ## List the targets
 
 .PHONY: programs
 programs: # what the sample needs locally: the operator without the client of Kubernetes
+	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/quick-rustc}
 	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
 .PHONY: build
@@ -102,7 +103,7 @@ test-long: export KV_TEST_LONG = 1
 test-long: ## Run every test at its full size, also on a kind cluster
 	cargo check --locked --manifest-path node-image/fuzz/Cargo.toml # also: the node with no other crate's features
 	eval "$$(scripts/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
-	SEEDS=20000 KV_PEER_KEYS=20000 scripts/test long
+	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test long
 	$(MAKE) deployed
 	$(KIND_ENV)
 	scripts/nextest --profile long-kind

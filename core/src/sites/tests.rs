@@ -260,9 +260,13 @@ impl World {
     }
 }
 
+fn seeds() -> u64 {
+    if std::env::var_os("KV_TEST_LONG").is_some() { 150 } else { 30 }
+}
+
 /// Runs worlds, and returns each after it has settled.
 fn worlds(has_failovers: bool, has_force: bool) -> impl Iterator<Item = World> {
-    (0..150).map(move |seed| {
+    (0..seeds()).map(move |seed| {
         println!("seed {seed}");
         let mut world = World::new(seed);
         world.settle(0);
@@ -279,13 +283,13 @@ fn switchovers_need_no_copy() {
         .inspect(|world| assert_eq!(world.copies, 0))
         .map(|world| world.epoch() - 1)
         .sum();
-    assert!(epochs > 200, "only {epochs} switchovers");
+    assert!(epochs > seeds() * 4 / 3, "only {epochs} switchovers");
 }
 
 #[test]
 fn switchovers_lose_nothing_and_never_have_two_primaries_while_masters_fail() {
     let epochs: u64 = worlds(true, false).map(|world| world.epoch() - 1).sum();
-    assert!(epochs > 200, "only {epochs} switchovers");
+    assert!(epochs > seeds() * 4 / 3, "only {epochs} switchovers");
 }
 
 #[test]
@@ -293,7 +297,7 @@ fn sites_become_equal_after_any_forced_promotions() {
     let has_discarded = |world: &World| {
         world.sites.iter().flatten().any(|one| one.now().record.as_ref().unwrap().discarded.is_some())
     };
-    assert!(worlds(true, true).filter(has_discarded).count() > 50);
+    assert!(worlds(true, true).filter(has_discarded).count() as u64 > seeds() / 3);
 }
 
 #[test]

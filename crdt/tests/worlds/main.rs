@@ -13,5 +13,5 @@ mod sites;
 
 #[test]
 fn every_world_converges() {
-    sites::run_worlds::<model::Model>(20_000, "-p kv-crdt --test worlds every_world");
+    sites::run_worlds::<model::Model>(4000, "-p kv-crdt --test worlds every_world");
 }

@@ -262,6 +262,8 @@ fn encodings_of_strings() {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::slow_cases())]
+
     #[test]
     fn memory_adds_up(changes in prop::collection::vec((0..200u8, 0..4u8, 0..600usize), 0..800)) {
         let mut keyspace = Keyspace::new(1);

@@ -21,7 +21,8 @@ async fn settled(local: &Local, shards: usize) -> Result<View> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_come_and_go_without_a_lost_or_a_refused_write() -> Result<()> {
-    let mut local = Local::up(&with(3, &json!({}))).await?;
+    let rest = scenario::short_or_long(json!({"rebalance": {"batchSlots": 2048}}), json!({}));
+    let mut local = Local::up(&with(3, &rest)).await?;
     settled(&local, 3).await?;
     let access = local.access().await?;
     let keys = scenario::short_or_long(2000, 20_000);
@@ -29,7 +30,7 @@ async fn shards_come_and_go_without_a_lost_or_a_refused_write() -> Result<()> {
     let stock = local.stock(true).await?;
     let mut ledger = local.patient_ledger().await?;
     for shards in scenario::short_or_long(vec![2, 4], vec![5, 3, 1, 4]) {
-        local.apply(&with(shards, &json!({}))).await?;
+        local.apply(&with(shards, &rest)).await?;
         settled(&local, shards).await?;
         ledger.acknowledged(scenario::SETTLE_WITHIN).await?;
         println!("{shards} shards: settled");

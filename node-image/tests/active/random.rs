@@ -31,8 +31,8 @@ XREADGROUP GROUP G A STREAMS $r >
 XACKDEL $r G IDS 8 $q $q $q $q $q $q $q $q
 ";
 
-fn seeds(short: u64) -> impl Iterator<Item = u64> {
-    let count = if std::env::var_os("KV_TEST_LONG").is_some() { short * 30 } else { short };
+fn seeds(short: u64, long: u64) -> impl Iterator<Item = u64> {
+    let count = if std::env::var_os("KV_TEST_LONG").is_some() { long } else { short };
     let seeds =
         std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(0..count, |seed| seed..seed + 1);
     seeds.inspect(|seed| println!("SEED={seed}"))
@@ -75,7 +75,7 @@ impl Commands {
 #[test]
 fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
     let mut unused = writes();
-    for seed in seeds(6) {
+    for seed in seeds(6, 180) {
         let (mut site, mut commands) = (Site::new(0, seed), Commands::new(seed));
         let mut plain = Node::new(ExpiryMode::Delete, Protocol::Resp2, seed);
         for step in 0..4000 {
@@ -156,7 +156,7 @@ fn end_of_merge(site: &Site, at: usize) -> usize {
 
 #[test]
 fn sites_become_equal_whatever_they_write_lose_and_miss() {
-    for seed in seeds(40) {
+    for seed in seeds(12, 1200) {
         let (mut random, mut commands) = (fastrand::Rng::with_seed(seed), Commands::new(seed));
         let count = random.usize(2..=3);
         let mut sites: Vec<_> = (0..count).map(|number| Site::new(number, random.u64(..))).collect();

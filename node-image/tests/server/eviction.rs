@@ -47,8 +47,9 @@ fn volatile_policies_take_only_keys_that_expire_and_then_writes_are_refused() {
         (0..100).for_each(|key| {
             connection.set_ex::<_, _, ()>(format!("brief:{key}"), VALUE, 1000 + key).unwrap()
         });
+        let large = VALUE.repeat(10);
         let refused =
-            (3_000..100_000).find_map(|key| connection.set::<_, _, ()>(format!("key:{key}"), VALUE).err());
+            (3_000..100_000).find_map(|key| connection.set::<_, _, ()>(format!("key:{key}"), &large).err());
         let refused = refused.expect("a write that is refused");
         assert_eq!(refused.code(), Some("OOM"), "{policy}: {refused}");
         let brief: Vec<String> = connection.keys("brief:*").unwrap();

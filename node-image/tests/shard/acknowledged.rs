@@ -495,7 +495,7 @@ fn whoever_is_elected_has_every_acknowledged_write() {
         run(seed.parse().expect("WORLD is a number"));
         return;
     }
-    let seeds = std::env::var("SEEDS").map_or(10_000, |seeds| seeds.parse().expect("SEEDS is a number"));
+    let seeds = std::env::var("SEEDS").map_or(2000, |seeds| seeds.parse().expect("SEEDS is a number"));
     let began = std::env::var("FROM").map_or(0, |first| first.parse().expect("FROM is a number"));
     let elected: u64 = (began..began + seeds).map(run).sum();
     // Else this would have shown nothing.

@@ -309,7 +309,7 @@ fn who_goes_on_has_what_the_other_one_had() {
         run(seed.parse().expect("WORLD is a number"));
         return;
     }
-    let seeds = std::env::var("SEEDS").map_or(10_000, |seeds| seeds.parse().expect("SEEDS is a number"));
+    let seeds = std::env::var("SEEDS").map_or(2000, |seeds| seeds.parse().expect("SEEDS is a number"));
     let began = std::env::var("FROM").map_or(0, |first| first.parse().expect("FROM is a number"));
     let partial: u64 = (began..began + seeds).map(run).sum();
     // Else this would have shown nothing.

@@ -67,7 +67,7 @@ fn hurt(links: &Links, around: usize, random: &mut Rng) -> String {
     told.join(", ")
 }
 
-/// `KV_PARTITIONS` for more than 6, `SEED` to replay a run's choices.
+/// `KV_PARTITIONS` for more than 4, `SEED` to replay a run's choices.
 #[test]
 fn no_partition_makes_two_masters_or_loses_what_was_acknowledged() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
@@ -100,7 +100,7 @@ fn no_partition_makes_two_masters_or_loses_what_was_acknowledged() {
     let writers: Vec<_> = writers.collect();
     let taken =
         |since: Instant| acks.lock().unwrap().iter().rev().find(|ack| ack.sent > since).map(|ack| ack.node);
-    for _ in 0..number("KV_PARTITIONS").unwrap_or(6) {
+    for _ in 0..number("KV_PARTITIONS").unwrap_or(4) {
         let since = Instant::now();
         let master = eventually("writes are taken", || taken(since));
         println!("around {master}: {}", hurt(&links, master, &mut random));

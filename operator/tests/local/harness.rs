@@ -46,6 +46,9 @@ pub fn free_base_port() -> u16 {
     }
 }
 
+/// Between two looks at a cluster, most of which start a program.
+const POLL: Duration = Duration::from_millis(150);
+
 /// Waits until something is there.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + SOON;
@@ -54,7 +57,7 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(Instant::now() < deadline, "{what}: not within {SOON:?}");
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(POLL);
     }
 }
 
@@ -183,7 +186,7 @@ impl Cluster {
                 last = status;
             }
             assert!(Instant::now() < deadline, "{what}: not within {SOON:?}\n{last:#}\n{}", self.said());
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(POLL);
         }
     }
 

@@ -64,6 +64,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::slow_cases())]
+
     #[test]
     fn a_page_is_a_map(steps in prop::collection::vec(step(), 0..200)) {
         let mut page = Page::new(0);

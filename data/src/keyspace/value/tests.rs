@@ -134,6 +134,8 @@ fn a_list_goes_back_to_one_piece_at_half_the_limit() {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::slow_cases())]
+
     #[test]
     fn a_hash_is_its_model(
         limits in limits(),

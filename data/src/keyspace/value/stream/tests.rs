@@ -166,6 +166,8 @@ fn change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::slow_cases())]
+
     #[test]
     fn it_holds_what_a_list_would(changes in prop::collection::vec(change(), 0..400)) {
         let (mut stream, mut list, mut last) = (Stream::default(), Vec::new(), 0);
