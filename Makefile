@@ -145,7 +145,7 @@ explore: ## Run the randomised tests of the node with a new seed (SEED=N: with t
 	$(TOOLS_ENV)
 	export SEED=$${SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')}
 	echo "SEED=$$SEED"
-	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --lib
+	KV_TEST_LONG=1 PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --lib
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace $(addprefix --test ,differential fuzz crash peers)
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test server --test shard -- transactions:: partitions::
 

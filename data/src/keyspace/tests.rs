@@ -261,8 +261,14 @@ fn encodings_of_strings() {
     assert_eq!(Value::string(&[b'a'; 45]).encoding(), "raw");
 }
 
+/// The settings of a property test whose cases are slow: it has all of them only with `KV_TEST_LONG`.
+pub(super) fn slow_cases() -> proptest::test_runner::Config {
+    let cases = if std::env::var_os("KV_TEST_LONG").is_some() { 256 } else { 48 };
+    proptest::test_runner::Config::with_cases(cases)
+}
+
 proptest! {
-    #![proptest_config(crate::testing::slow_cases())]
+    #![proptest_config(slow_cases())]
 
     #[test]
     fn memory_adds_up(changes in prop::collection::vec((0..200u8, 0..4u8, 0..600usize), 0..800)) {

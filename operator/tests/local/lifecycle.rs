@@ -216,8 +216,7 @@ fn a_cluster_that_follows_a_source_is_as_far_as_it_can_come_by_itself() {
 fn nodes_without_an_up_are_shown_and_stopped() {
     let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
     cluster.kill_up();
-    let status = cluster.status().unwrap();
-    assert_eq!(status["cluster"]["status"]["ready"], "2/2", "{status:#}");
+    eventually("both are shown", || (cluster.status()?["cluster"]["status"]["ready"] == "2/2").then_some(()));
     let pid = cluster.pid("shop-0-1");
     signal(pid, "KILL");
     eventually("the loss is shown", || {

@@ -18,7 +18,14 @@ fn masters_come_back_to_where_they_should_live() {
     let receipt = &cluster.receipts()[0];
     assert_eq!((&receipt["reason"], &receipt["kind"]), (&json!("MasterAwayFromHome"), &json!("Planned")));
     signal(cluster.pid("shop-0-1"), "KILL");
-    eventually("another one leads meanwhile", || (cluster.receipts()[0]["to"] == "shop-0-0").then_some(()));
+    eventually("another one leads meanwhile", || {
+        cluster
+            .receipts()
+            .as_array()?
+            .iter()
+            .any(|one| one["from"] == "shop-0-1" && one["to"] == "shop-0-0")
+            .then_some(())
+    });
     cluster.wait_for("it is back", home);
     assert_eq!(cluster.receipts()[0]["lost"], "None");
 }

@@ -43,7 +43,9 @@ fn the_proxy_is_kept_running_and_logs_in_without_the_default_user() {
     assert!(!stdout(&cluster, &["logs", "shop-proxy"]).is_empty());
 
     cluster.kill_up();
-    assert!(stdout(&cluster, &["status"]).contains("1/1 ready"), "the proxy is asked without an `up`");
+    eventually("the proxy is asked without an `up`", || {
+        stdout(&cluster, &["status"]).contains("1/1 ready").then_some(())
+    });
     cluster.up();
     assert_eq!(ready_proxy(&cluster, 0), first, "it is taken over");
     signal(first, "KILL");

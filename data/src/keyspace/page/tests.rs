@@ -64,7 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(crate::testing::slow_cases())]
+    #![proptest_config(crate::keyspace::tests::slow_cases())]
 
     #[test]
     fn a_page_is_a_map(steps in prop::collection::vec(step(), 0..200)) {

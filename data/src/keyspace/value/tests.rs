@@ -134,7 +134,7 @@ fn a_list_goes_back_to_one_piece_at_half_the_limit() {
 }
 
 proptest! {
-    #![proptest_config(crate::testing::slow_cases())]
+    #![proptest_config(crate::keyspace::tests::slow_cases())]
 
     #[test]
     fn a_hash_is_its_model(

@@ -166,7 +166,7 @@ fn change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
-    #![proptest_config(crate::testing::slow_cases())]
+    #![proptest_config(crate::keyspace::tests::slow_cases())]
 
     #[test]
     fn it_holds_what_a_list_would(changes in prop::collection::vec(change(), 0..400)) {
