@@ -2,14 +2,14 @@
 //!
 //! Only the keys that the stream names are held in memory. All others go straight from the snapshot to the files.
 
-use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::io::BufRead;
 
 use kv_core::backup::catalog::Cut;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SLOT_COUNT;
-use kv_data::command::{Args, COMMANDS, CommandSpec, Ctx, DataHandler, Effects, Settings};
+use kv_data::command::row::Row;
+use kv_data::command::{Args, Ctx, DataHandler, Effects, Settings};
 use kv_data::keyspace::{EntryRef, ExpiryMode, Keyspace};
 use kv_data::rdb::{self, Loaded, RdbErrorKind};
 use kv_data::resp::{Protocol, Reply};
@@ -17,28 +17,15 @@ use kv_data::resp::{Protocol, Reply};
 use super::files::Files;
 use super::libraries::Libraries;
 use super::spool::Spool;
+use crate::command::Change;
 use crate::error::{Error, Result};
 
-/// The commands of a stream that change no key.
-const BESIDE: [&str; 9] =
-    ["select", "multi", "exec", "ping", "replconf", "publish", "spublish", "script", "function"];
-
-type Spec = CommandSpec<DataHandler>;
-
-struct Commands(HashMap<&'static [u8], &'static Spec, foldhash::fast::RandomState>);
-
-impl Commands {
-    fn new() -> Self {
-        Self(COMMANDS.iter().copied().flatten().map(|spec| (spec.name.as_bytes(), spec)).collect())
-    }
-
-    /// The row of a command; `None` if it changes no key.
-    fn find(&self, args: Args<'_>, stream: &str) -> Result<Option<&'static Spec>> {
-        match self.0.get(args.at(0).to_ascii_lowercase().as_slice()) {
-            Some(spec) => Ok(Some(spec)),
-            None if BESIDE.iter().any(|name| args.is(0, name)) => Ok(None),
-            None => Err(Error::Later(stream.to_owned())),
-        }
+/// The row of a command; `None` if it changes no key.
+fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandler>>> {
+    match Change::of(args) {
+        Change::Keys(row) => Ok(Some(row)),
+        Change::Nothing | Change::Libraries => Ok(None),
+        Change::Unknown => Err(Error::Later(stream.to_owned())),
     }
 }
 
@@ -50,15 +37,15 @@ struct Named {
 }
 
 impl Named {
-    fn of(spool: &mut Spool, commands: &Commands) -> Result<Self> {
+    fn of(spool: &mut Spool) -> Result<Self> {
         let (name, hasher) = (spool.name.clone(), foldhash::quality::RandomState::default());
         let mut hashes = Some(foldhash::HashSet::default());
         spool.each_command(|args| {
-            let Some((spec, set)) = commands.find(args, &name)?.zip(hashes.as_mut()) else { return Ok(()) };
-            let keys = spec.subcommand(args.at(1)).map_or(spec.keys, |subcommand| subcommand.keys);
-            let count = keys.indices(args).map(|index| set.insert(hasher.hash_one(args.at(index)))).count();
-            // Flushes and SWAPDB name no keys, and SORT reads keys by patterns.
-            hashes.take_if(|_| count == 0 || spec.name == "sort");
+            let Some((row, set)) = row_of(args, &name)?.zip(hashes.as_mut()) else { return Ok(()) };
+            let count =
+                row.spec.keys.indices(args).map(|index| set.insert(hasher.hash_one(args.at(index)))).count();
+            // Flushes and SWAPDB name no keys.
+            hashes.take_if(|_| count == 0 || row.details.reads_by_pattern(args));
             Ok(())
         })?;
         Ok(Self { hasher, hashes })
@@ -82,8 +69,7 @@ pub(super) struct Shard {
 impl Shard {
     /// Writes the keys and functions of the shard. Fails unless it has as many keys as its master had.
     pub(super) fn write(mut self, snapshot: impl BufRead, files: &mut Files) -> Result<()> {
-        let commands = Commands::new();
-        let named = Named::of(&mut self.spool, &commands)?;
+        let named = Named::of(&mut self.spool)?;
         let mut keyspace = Keyspace::new(self.cut.snapshot.databases).grouped_by(&self.groups);
         keyspace.set_expiry_mode(ExpiryMode::Ignore);
         let (mut passed, mut failure) = (0, None);
@@ -97,7 +83,7 @@ impl Shard {
         failure.map_or(Ok(()), Err)?;
         let Loaded { mut keyspace, aux } = loaded.map_err(|error| Error::damaged(&self.url, error))?;
         let mut libraries = Libraries::of(aux.functions);
-        self.apply_stream(&commands, &mut keyspace, &mut libraries)?;
+        self.apply_stream(&mut keyspace, &mut libraries)?;
         let (found, expected) = (passed + keyspace.total() as u64, self.cut.keys);
         if found != expected {
             let name = &self.spool.name;
@@ -118,12 +104,7 @@ impl Shard {
         if self.cut.slots.contains(self.groups.slot(entry.key)) { files.add(db, entry) } else { Ok(()) }
     }
 
-    fn apply_stream(
-        &mut self,
-        commands: &Commands,
-        keyspace: &mut Keyspace,
-        libraries: &mut Libraries,
-    ) -> Result<()> {
+    fn apply_stream(&mut self, keyspace: &mut Keyspace, libraries: &mut Libraries) -> Result<()> {
         let (name, now, databases) = (self.spool.name.clone(), self.time_ms, keyspace.databases());
         let settings =
             Settings { max_bulk: usize::MAX, cluster_enabled: false, databases, obeys: true, is_part: false };
@@ -139,7 +120,7 @@ impl Shard {
                 db = chosen.filter(|db| *db < databases).ok_or_else(failed)?;
             } else if args.is(0, "function") {
                 libraries.apply(args).ok_or_else(failed)?;
-            } else if let Some(spec) = commands.find(args, &name)? {
+            } else if let Some(Row { spec, .. }) = row_of(args, &name)? {
                 spec.check(args).map_err(|_| failed())?;
                 void.clear();
                 let reply = Reply::new(&mut void, Protocol::Resp2).limited(0);

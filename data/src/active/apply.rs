@@ -1,15 +1,12 @@
 //! Takes in updates.
 
-use std::collections::HashMap;
-use std::sync::LazyLock;
-
 use kv_crdt::{Admission, Atom, Context, Delta, Edit, Kind, Malformed, Update, Wire};
 
 use super::key::Key;
 use super::stored::{Name, is_dump, shared};
 use super::{eviction, strings};
-use crate::command::row::{Merge, Row};
-use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, Flags, ROWS};
+use crate::command::row::{self, Merge};
+use crate::command::{Args, CommandError, CommandResult, Ctx, Event, Flags};
 use crate::keyspace::{At, Keyspace, Layer};
 use crate::rdb::dump::restore;
 
@@ -17,14 +14,6 @@ impl From<Malformed> for CommandError {
     fn from(error: Malformed) -> Self {
         Self::text(format!("ERR {error}"))
     }
-}
-
-/// The row of a command on data.
-pub(super) fn row(name: &[u8]) -> Option<&'static Row<DataHandler>> {
-    type ByName = HashMap<&'static [u8], &'static Row<DataHandler>, foldhash::fast::RandomState>;
-    static BY_NAME: LazyLock<ByName> =
-        LazyLock::new(|| ROWS.iter().copied().flatten().map(|row| (row.spec.name.as_bytes(), row)).collect());
-    BY_NAME.get(name.to_ascii_lowercase().as_slice()).copied()
 }
 
 fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
@@ -48,7 +37,7 @@ pub fn grows(update: &[u8]) -> bool {
     let mut adds = delta.changes.iter().flat_map(|change| &change.adds);
     match &delta.edit {
         Some(edit) => {
-            let mut rows = edit.commands.iter().filter_map(|words| row(words.first()?));
+            let mut rows = edit.commands.iter().filter_map(|words| row::find(words.first()?));
             rows.any(|row| row.spec.flags.contains(Flags::DENYOOM))
         }
         None => adds.any(|atom| atom.is_value() || atom.count().is_some()),
@@ -142,8 +131,8 @@ fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
     let outcome = edit.commands.iter().try_for_each(|words| {
         let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
         let args = Args::new(&words);
-        let row =
-            row(args.at(0)).filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)));
+        let row = row::find(args.at(0))
+            .filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)));
         let row = row.filter(|row| row.spec.keys.indices(args).all(|index| args.at(index) == name.key));
         let spec = &row.ok_or(Malformed)?.spec;
         spec.check(args)?;

@@ -9,11 +9,10 @@ use kv_crdt::{
 use smallvec::SmallVec;
 
 use super::Site;
-use super::apply::row;
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use crate::command::row::{Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope};
+use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::value::List;
 use crate::keyspace::{Collection, ExpiryMode, Keyspace, Layer, ValueRef};
@@ -504,8 +503,8 @@ impl Site {
 
 /// What a command did to one key, which has this value now. `None` if that takes other keys to say.
 fn part_for<'a>(key: &'a [u8], value: ValueRef<'_>, args: Args<'a>) -> Option<Commands<'a>> {
-    let row =
-        row(args.at(0)).filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)))?;
+    let row = row::find(args.at(0))
+        .filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)))?;
     let keys = || row.spec.keys.indices(args).map(|index| args.at(index));
     if !keys().any(|other| other == key) {
         return Some(Vec::new());

@@ -32,11 +32,13 @@ mod handling;
 mod merge;
 mod rights;
 
+use std::sync::LazyLock;
+
 pub use handling::{Combine, Handling, Local, Split, Unavailable};
 pub use merge::{FIELD_EXPIRY, How, Merge, NO_KEYS, Named};
 pub use rights::{Access, Categories, KeyFlags, Need, Scope};
 
-use super::{Args, CommandSpec, Flags, KeySpec};
+use super::{Args, CommandSpec, DataHandler, Flags, KeySpec, ROWS};
 
 /// A command. `H` is the type of its handler.
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +97,12 @@ impl Details {
         let others = self.access.last().copied().unwrap_or(Access::NONE);
         keys.indices(args).zip(std::iter::once(first).chain(std::iter::repeat(others)))
     }
+
+    /// Whether a request may read keys that it does not name, by a pattern.
+    #[must_use]
+    pub fn reads_by_pattern(&self, args: Args<'_>) -> bool {
+        matches!(self.scope, Scope::KeyPatterns(option) if option(args).is_some())
+    }
 }
 
 impl<H: Copy> Row<H> {
@@ -103,6 +111,13 @@ impl<H: Copy> Row<H> {
     pub fn run_by<T: Copy>(&self, handler: T) -> Row<T> {
         Row { spec: self.spec.run_by(handler), details: self.details, subcommands: self.subcommands }
     }
+}
+
+/// The row of a command on data, by its name in any case.
+pub fn find(name: &[u8]) -> Option<&'static Row<DataHandler>> {
+    static BY_NAME: LazyLock<foldhash::HashMap<&[u8], &Row<DataHandler>>> =
+        LazyLock::new(|| ROWS.iter().copied().flatten().map(|row| (row.spec.name.as_bytes(), row)).collect());
+    BY_NAME.get(name.to_ascii_lowercase().as_slice()).copied()
 }
 
 /// Stops the compiler at a row whose flags, keys and access do not fit together.

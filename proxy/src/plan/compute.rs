@@ -1,7 +1,7 @@
 //! Runs a read such as `SINTER` on values from several shards. The node's own code computes the result, on a keyspace that holds
 //! nothing else.
 
-use kv_data::command::{Args, COMMANDS, CommandError, CommandResult, Ctx, Effects, Settings};
+use kv_data::command::{Args, CommandError, CommandResult, Ctx, Effects, Settings, row};
 use kv_data::keyspace::Keyspace;
 use kv_data::resp::{Protocol, Reply};
 
@@ -46,8 +46,7 @@ pub fn syntax_error(args: Args<'_>) -> Option<String> {
 
 fn execute(keyspace: &mut Keyspace, words: &[&[u8]], out: &mut Vec<u8>, protocol: Protocol) -> CommandResult {
     let args = Args::new(words);
-    let command = COMMANDS.iter().copied().flatten().find(|command| args.is(0, command.name));
-    let command = command.ok_or(CommandError::Syntax)?;
+    let command = &row::find(args.at(0)).ok_or(CommandError::Syntax)?.spec;
     command.check(args)?;
     let mut ctx = Ctx {
         keyspace,

@@ -3,23 +3,16 @@
 //! Slots with one position at one shard are a lane. A lane gets a command if it has not had it, so lanes may begin at different offsets.
 //! A command that cannot be applied slot by slot, such as a flush, ends the lanes of its slots before it. Those slots are then copied anew.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
 
 use kv_core::sites::{Batch, Hindrance, Place, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
-use kv_data::command::{Args, COMMANDS, KeySpec};
+use kv_data::command::row::{Handling, Row, Split};
+use kv_data::command::{Args, KeySpec};
 use kv_data::resp::encode;
 
+use crate::command::Change;
 use crate::sites::units::Units;
-
-/// The commands of a stream that change no data.
-const BESIDE: [&str; 6] = ["select", "ping", "replconf", "publish", "spublish", "script"];
-
-static KEYS: LazyLock<HashMap<&[u8], KeySpecs, foldhash::fast::RandomState>> =
-    LazyLock::new(|| COMMANDS.iter().copied().flatten().map(|spec| (spec.name.as_bytes(), spec)).collect());
-
-type KeySpecs = &'static kv_data::command::CommandSpec<kv_data::command::DataHandler>;
 
 /// A batch for a shard of the standby.
 pub(super) struct Parcel {
@@ -65,10 +58,6 @@ pub(super) struct Router {
 /// The slots that have moved to a source since an offset. If they were there before, its stream deletes their keys and writes them anew.
 fn imported(source: &Status, offset: u64) -> SlotSet {
     source.record.as_ref().map(|record| record.imported_since(offset)).unwrap_or_default()
-}
-
-fn is_beside(args: Args<'_>) -> bool {
-    BESIDE.iter().any(|name| args.is(0, name))
 }
 
 impl Router {
@@ -132,7 +121,7 @@ impl Router {
         let goes_on = units.take(bytes, |unit| {
             self.route(unit.commands(), &mut boxes, &mut parcels);
             self.at.offset += unit.length;
-            if unit.commands().any(|(args, _)| !is_beside(args)) {
+            if unit.commands().any(|(args, _)| !matches!(Change::of(args), Change::Nothing)) {
                 self.at.data_offset = self.at.offset;
             }
         });
@@ -199,24 +188,24 @@ impl Router {
     fn way(&self, args: Args<'_>) -> Way {
         let all = || self.due().fold(SlotSet::default(), |all, lane| all.union(&lane.place.slots));
         let ends = |slots: SlotSet| if slots.is_empty() { Way::Nowhere } else { Way::Ends(slots) };
-        let Some(spec) = KEYS.get(args.at(0).to_ascii_lowercase().as_slice()) else {
+        let Row { spec, details, .. } = match Change::of(args) {
+            Change::Keys(row) => row,
             // Libraries are compared, and not replayed.
-            return if is_beside(args) || args.is(0, "function") { Way::Nowhere } else { ends(all()) };
+            Change::Nothing | Change::Libraries => return Way::Nowhere,
+            Change::Unknown => return ends(all()),
         };
-        let keys: KeySpec = spec.subcommand(args.at(1)).map_or(spec.keys, |subcommand| subcommand.keys);
-        let slots = || keys.indices(args).map(|index| self.source.groups.slot(args.at(index)));
+        let slots = || spec.keys.indices(args).map(|index| self.source.groups.slot(args.at(index)));
         let mut shards = slots().map(|slot| self.shard_of(slot));
         // Flushes and SWAPDB name no keys.
         let Some(first) = shards.next() else { return ends(all()) };
         // With one shard, the patterns of SORT can read any key. With several, only those of its slot.
-        let reads_any = spec.name == "sort"
+        let reads_any = details.reads_by_pattern(args)
             && self.source.slots == SlotSet::all()
-            && (2..args.len()).any(|index| args.is(index, "by") || args.is(index, "get"))
             && !(all() == SlotSet::all() && self.due().all(|lane| Some(lane.shard) == first));
-        match spec.name {
+        match (spec.keys, details.proxy) {
             _ if !reads_any && shards.all(|shard| shard == first) => first.map_or(Way::Nowhere, Way::To),
-            "del" | "unlink" => Way::Split(1),
-            "mset" | "msetnx" => Way::Split(2),
+            (KeySpec::ALL, Handling::Split(Split::Count)) => Way::Split(1),
+            (KeySpec::PAIRS, _) => Way::Split(2),
             _ => ends(slots().filter(|slot| self.shard_of(*slot).is_some()).collect()),
         }
     }
