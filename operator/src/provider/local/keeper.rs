@@ -19,7 +19,8 @@ use super::layout::{Layout, LayoutError};
 use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
 use super::supervisor::{Incident, LOG_LOOK, LOG_MAX, Order, last_words, ordered_off, stop};
-use super::{LocalProvider, node_name, same_file};
+use super::unsupervised::same_file;
+use super::{LocalProvider, node_name};
 
 /// The most nodes that a configuration names.
 const SEEDS: usize = 16;

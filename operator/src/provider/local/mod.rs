@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +18,7 @@ use tokio::task::JoinHandle;
 pub mod admit;
 mod backoff;
 pub(crate) mod backup;
+mod error;
 pub mod files;
 mod keeper;
 pub mod launch;
@@ -32,6 +31,7 @@ pub mod proxy;
 pub mod secrets;
 mod supervisor;
 pub mod tls;
+mod unsupervised;
 
 use super::{
     Annotations, Applied, Login, MemoryLimits, Provider, SecretValues, SightedBackup, SightedNode, Sighting,
@@ -41,85 +41,23 @@ use crate::force;
 use crate::quote::quoted_path;
 use crate::wish::{annotation, wishes};
 use backup::BackupProgram;
+pub use error::LocalError;
 use files::read_json;
 use keeper::Keeper;
 use launch::Launch;
 use layout::{Layout, LayoutError, Seat, Settings};
 use object::Object;
-use ports::{PortError, Ports, ProxyPorts};
+use ports::{Ports, ProxyPorts};
 use process::{Process, Record};
 use proxy::ProxyProgram;
 pub use supervisor::{Incident, stop_at_once};
 use supervisor::{Order, State, Supervisor};
+pub use unsupervised::{
+    check_original, control_password, running, sight_processes, stop_processes, stop_proxy,
+};
 
 /// When to try again what could not be written.
 const RETRY: Duration = Duration::from_secs(1);
-
-/// Why the local provider failed.
-#[derive(Debug, thiserror::Error)]
-pub enum LocalError {
-    /// A file of the cluster's folder cannot be used.
-    #[error(transparent)]
-    Layout(#[from] LayoutError),
-    /// The KvCluster in the folder is missing or not valid.
-    #[error(transparent)]
-    Admit(#[from] admit::AdmitError),
-    /// The password of the source is missing.
-    #[error(
-        "spec.source.secretRef.name: without Kubernetes the password of the source is read from {0}, and its user, if it \
-         is not the default one, from the file username beside it; put it there"
-    )]
-    NoSecret(PathBuf),
-    /// The certificates of the source are missing.
-    #[error(
-        "spec.source.tls.secretRef.name: without Kubernetes the authorities that sign the source's certificate are read from \
-         {0}, and the certificate that it asks for, if it does, from the files tls.crt and tls.key beside it; put them there, in PEM"
-    )]
-    NoCertificates(PathBuf),
-    /// The spec names an issuer of cert-manager.
-    #[error(
-        "cert-manager needs Kubernetes; use spec.tls.secretRef, or neither field for a CA of the operator"
-    )]
-    NoIssuer,
-    /// A Secret of the user has a name that the operator needs.
-    #[error("the operator needs the folder {0} for a Secret of its own; give your Secret another name")]
-    SecretTaken(PathBuf),
-    /// The folder is a copy of one whose nodes run.
-    #[error(
-        "{dir} is a copy of a cluster that runs: the process {pid} works in {other}; two of the same nodes must not run. Stop \
-         that cluster with `kv-operator local down` first, or make a new one in another folder with `kv-operator local up -f \
-         FILE --dir NEW`"
-    )]
-    Copy {
-        /// The folder.
-        dir: PathBuf,
-        /// The folder in which a node of the original runs.
-        other: PathBuf,
-        /// Process id of that node.
-        pid: i32,
-    },
-    /// The control password is gone, and a node still uses it.
-    #[error(
-        "{path} is gone, and {node} runs (process {pid}), which takes no other password: put the file back, or stop the nodes \
-         with `kv-operator local down`; the next `up` starts them with a new one"
-    )]
-    NoControlPassword {
-        /// The file.
-        path: PathBuf,
-        /// Name of that node.
-        node: String,
-        /// Process id of that node.
-        pid: i32,
-    },
-    /// A port of a node cannot be used.
-    #[error("{node}: {source}")]
-    Port {
-        /// Name of the node.
-        node: String,
-        /// What is wrong with the port.
-        source: PortError,
-    },
-}
 
 struct Node {
     seat: Seat,
@@ -584,48 +522,6 @@ pub fn node_name(cluster: &str, shard: u16, ordinal: u16) -> String {
     format!("{cluster}-{shard}-{ordinal}")
 }
 
-/// The nodes of a folder, without supervising them.
-#[must_use]
-pub fn sight_processes(layout: &Layout, uid: &str, cluster: &str, settings: &Settings) -> Sighting {
-    let mut sighting = Sighting { workloads: settings.workloads.clone(), ..Sighting::default() };
-    for workload in &settings.workloads {
-        for seat in LocalProvider::seats(*workload) {
-            let name = node_name(cluster, seat.shard, seat.ordinal);
-            let ports = layout.index(&name).and_then(|index| Ports::of(settings.base_port, index).ok());
-            let Some(ports) = ports else { continue };
-            let record = running(layout, uid, &name);
-            let presence = if record.is_some() { Presence::Running } else { Presence::Exited };
-            let state = State { presence, record, problem: None, renewed: false };
-            sighting.nodes.push(sighted(&name, seat, ports, &state));
-        }
-    }
-    sighting
-}
-
-/// Stops all processes of a folder, without a supervisor. The caller must have locked the folder. Returns how many
-/// nodes there were.
-///
-/// # Errors
-/// If the folder cannot be read.
-pub async fn stop_processes(layout: &Layout, uid: &str) -> Result<usize, LayoutError> {
-    stop_proxy(layout).await;
-    let names = layout.node_names()?;
-    let running: Vec<_> =
-        names.iter().filter_map(|name| Process::adopt(running(layout, uid, name)?)).collect();
-    let count = running.len();
-    futures::future::join_all(running.into_iter().map(supervisor::stop_at_once)).await;
-    Ok(count)
-}
-
-/// Stops the proxy and the `kv-backup` of a folder, without a keeper, even if the folder was deleted.
-pub async fn stop_proxy(layout: &Layout) {
-    for process in
-        [proxy::running(layout), backup::running(layout)].into_iter().flatten().filter_map(Process::adopt)
-    {
-        supervisor::stop_at_once(process).await;
-    }
-}
-
 /// Whether a process was started from the present spec. Records of older versions do not say.
 fn launched_as(record: Option<&Record>, launch: &Launch) -> Template {
     let Some(record) = record else { return Template::Current };
@@ -661,54 +557,4 @@ fn sighted(name: &str, seat: Seat, ports: Ports, state: &State) -> SightedNode {
         machine_silent: false,
         sidecar_down: false,
     }
-}
-
-/// The running process of a node. If there is no record, because `up` was killed too early, searches all processes.
-#[must_use]
-pub fn running(layout: &Layout, uid: &str, node: &str) -> Option<Record> {
-    let data = layout.data(node);
-    let recorded: Option<Record> = read_json(&layout.process(node)).ok().flatten();
-    // A copied folder has the record of the original's process. A folder that was moved has a record with the old path.
-    let own = |record: &Record| record.dir().is_some_and(|dir| same_file(&dir, &data) || !dir.exists());
-    let recorded = recorded.filter(|record| record.runs() && own(record));
-    recorded
-        .or_else(|| Record::all(uid).find(|record| record.dir().is_some_and(|dir| same_file(&dir, &data))))
-}
-
-/// Checks that no node of the same cluster runs in another folder, of which this one is a copy, or the reverse. The
-/// nodes would have the same ids, and one node could vote twice.
-///
-/// # Errors
-/// If such a node runs.
-pub fn check_original(layout: &Layout, uid: &str) -> Result<(), LocalError> {
-    let names = layout.node_names()?;
-    let own = |dir: &Path| !dir.exists() || names.iter().any(|name| same_file(dir, &layout.data(name)));
-    let mut strangers = Record::all(uid).filter_map(|record| Some((record.dir()?, record.pid)));
-    match strangers.find(|(dir, _)| !own(dir)) {
-        Some((other, pid)) => Err(LocalError::Copy { dir: layout.dir().to_owned(), other, pid }),
-        None => Ok(()),
-    }
-}
-
-/// The control password. Generates a new one if the file is gone, unless a node runs that uses the old one.
-///
-/// # Errors
-/// If such a node runs, or the file cannot be read or written.
-pub fn control_password(layout: &Layout, uid: &str) -> Result<String, LocalError> {
-    let path = layout.control_password();
-    if !path.exists() {
-        let mut running = layout.node_names()?.into_iter().filter_map(|node| {
-            let record = running(layout, uid, &node)?;
-            Some((node, record.pid))
-        });
-        if let Some((node, pid)) = running.next() {
-            return Err(LocalError::NoControlPassword { path, node, pid });
-        }
-    }
-    Ok(layout.make_control_password()?)
-}
-
-fn same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
-    one == other || identity(one).is_some_and(|id| identity(other) == Some(id))
 }
