@@ -526,15 +526,15 @@ async fn look_on(
 }
 
 /// A port from which on some are free. They may be taken until they are used, so tests that nextest runs at one time begin at
-/// different ports, and others at random ones.
+/// different ports, and others at random ones that stay below those with every offset.
 fn free_base_port() -> Result<u16> {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
     let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);
-    for base in own.into_iter().chain(std::iter::repeat_with(|| fastrand::u16(20_000..28_000)).take(200)) {
+    for base in own.into_iter().chain(std::iter::repeat_with(|| fastrand::u16(20_000..21_400)).take(200)) {
         let mut ports = (base..base + PORTS).flat_map(|port| OFFSETS.map(|offset| port + offset));
         if ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return Ok(base);
         }
     }
-    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20000 and 28000")))
+    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20000 and 21400")))
 }

@@ -166,10 +166,11 @@ const UNCERTAIN: &str = "UNCERTAIN";
 
 /// A connection to a node that answers: a frozen process accepts connections, and would hold a write for long.
 async fn greet(shared: &Shared, address: &str) -> Result<MultiplexedConnection, RedisError> {
-    let answer = if shared.patient { PATIENT_ANSWER } else { ANSWER };
+    let (greeting, answer) =
+        if shared.patient { (PATIENT_ANSWER, PATIENT_ANSWER) } else { (GREETING, ANSWER) };
     let mut connection = shared.access.connect_within(address, CONNECT, answer).await?;
     let ping = redis::cmd("PING");
-    let pong = tokio::time::timeout(GREETING, ping.query_async::<redis::Value>(&mut connection)).await;
+    let pong = tokio::time::timeout(greeting, ping.query_async::<redis::Value>(&mut connection)).await;
     match pong {
         Ok(pong) => pong.map(|_| connection),
         Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()),

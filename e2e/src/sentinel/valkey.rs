@@ -117,8 +117,8 @@ impl Valkey {
         let [Some(master)] = named.as_slice() else { return Ok(None) };
         let mut connection = Access::default().connect(master, Duration::from_secs(1)).await?;
         let info: String = redis::cmd("INFO").arg("replication").query_async(&mut connection).await?;
-        let in_step = info.matches("state=online").count() == SERVERS - 1 && info.contains("role:master");
-        Ok(in_step.then(|| master.clone()))
+        let in_sync = info.matches("state=online").count() == SERVERS - 1 && info.contains("role:master");
+        Ok(in_sync.then(|| master.clone()))
     }
 }
 

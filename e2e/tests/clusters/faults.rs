@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use kv_e2e::cluster::local::{FULL, Local};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, manifest};
+use kv_e2e::cluster::{Cluster, Result, manifest, patient_manifest};
 use kv_e2e::ledger::Report;
 use kv_e2e::scenario::{self, Loss, SETTLE_WITHIN, Size};
-use serde_json::json;
+use serde_json::{Value, json};
 
 const SIZE: Size = Size { shards: 3, nodes: 2 };
 const READ_WITHIN: Duration = Duration::from_secs(60);
-async fn up() -> Result<Local> {
+
+/// A cluster by `manifest` or `patient_manifest`.
+async fn up(manifest: fn(&str, usize, usize, &Value) -> Value) -> Result<Local> {
     let local = Local::up(&manifest("faults", SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
     scenario::settled(&local, SIZE).await?;
     Ok(local)
@@ -36,7 +38,7 @@ fn only_tails_are_lost(losses: &[Loss], report: &Report) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_client_writes_and_reads_all_slots() -> Result<()> {
-    let local = up().await?;
+    let local = up(patient_manifest).await?;
     let keys = scenario::short_or_long(5000, 100_000);
     assert_eq!(scenario::write_and_read(&local.access().await?, keys).await?, keys);
     Ok(())
@@ -44,7 +46,7 @@ async fn a_cluster_client_writes_and_reads_all_slots() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_master_is_replaced_and_comes_back_as_a_replica() -> Result<()> {
-    let local = up().await?;
+    let local = up(patient_manifest).await?;
     let mut ledger = local.ledger().await?;
     let mut losses = Vec::new();
     for round in 0..scenario::short_or_long(3, 10) {
@@ -64,8 +66,8 @@ async fn a_killed_master_is_replaced_and_comes_back_as_a_replica() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_told_to_stop_hands_over_and_nothing_is_lost() -> Result<()> {
-    let local = up().await?;
+async fn a_master_that_is_told_to_stop_switches_over_and_nothing_is_lost() -> Result<()> {
+    let local = up(patient_manifest).await?;
     let mut ledger = local.ledger().await?;
     let mut losses = Vec::new();
     for shard in 0..SIZE.shards {
@@ -81,8 +83,8 @@ async fn a_master_that_is_told_to_stop_hands_over_and_nothing_is_lost() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_whose_disk_is_full_hands_over_and_nothing_is_lost() -> Result<()> {
-    let local = up().await?;
+async fn a_master_whose_disk_is_full_switches_over_and_nothing_is_lost() -> Result<()> {
+    let local = up(patient_manifest).await?;
     let mut ledger = local.ledger().await?;
     let fill = async |master: &str| local.limit_files(master, Some(FULL)).await.map(|()| master.to_owned());
     let told = async |master: String| {
@@ -104,7 +106,7 @@ async fn a_master_whose_disk_is_full_hands_over_and_nothing_is_lost() -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_master_is_replaced_and_does_not_come_back_as_one() -> Result<()> {
-    let local = up().await?;
+    let local = up(manifest).await?;
     let mut ledger = local.ledger().await?;
     let freeze = async |master: &str| local.freeze(master).await.map(|()| master.to_owned());
     let thaw = async |master: String| local.thaw(&master).await;

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use kv_e2e::cluster::local::Local;
-use kv_e2e::cluster::{Cluster, Result, manifest};
+use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, Size};
 use serde_json::{Value, json};
 
 const SHARDS: usize = 2;
 
 fn with(replicas: usize) -> Value {
-    manifest("operator", SHARDS, replicas, &json!({}))
+    patient_manifest("operator", SHARDS, replicas, &json!({}))
 }
 
 /// A random moment within so many milliseconds: the fault's time, not a wait for anything.

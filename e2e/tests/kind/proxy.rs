@@ -60,6 +60,7 @@ async fn node_pods(kind: &Kind) -> Result<BTreeSet<Option<String>>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_during_a_drain_and_an_update_of_the_proxies() -> Result<()> {
     let mut sample: Value = serde_saphyr::from_str(include_str!("../../../samples/proxy.yaml")).unwrap();
+    sample["spec"]["failover"] = json!({"downAfter": "15s"}); // no master falls silent
     let mut kind = Kind::new("proxy").await?;
     kind.apply(&sample).await?;
     let first = proxies(&kind).await?;

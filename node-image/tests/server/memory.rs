@@ -44,6 +44,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     let slow = Proxy::slow(master.port, Duration::from_millis(2));
     let () = replica.run(&["REPLICAOF", "127.0.0.1", &slow.port_text()]).unwrap();
     until("the old data make room", || said(&replica, FREED));
+    slow.stall(false, true);
     let refused = replica.run::<String>(&["GET", "old:1"]).unwrap_err();
     assert_eq!(refused.code(), Some("LOADING"), "{refused}");
     assert!(replica.run::<()>(&["SAVE"]).is_err(), "there is nothing to be saved");
@@ -52,6 +53,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     slow.cut();
     until("the old data are back", || replica.run::<String>(&["GET", "old:1"]).is_ok());
     assert_eq!(replica.info("db0").split(',').next(), Some(&*format!("keys={}", OLD * 500)));
+    slow.stall(false, false);
     slow.restore();
     until("they make room again", || replica.log().matches(FREED).count() == 2);
     replica.kill();
@@ -91,6 +93,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     tell_map_at(&nodes, &shard.config, &[(master, slow.port)]);
     let replica = &shard.nodes[1];
     until("the old data make room", || said(replica, FREED));
+    slow.stall(false, true);
     let report = replica.report();
     assert_eq!((report.data, report.keys), (DataState::Syncing, 0));
     let mut reader = Wire::connect(replica);
@@ -101,6 +104,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     replica.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     let report = replica.report();
     assert_eq!((report.data, report.keys), (DataState::Restored, OLD as u64 * 500));
+    slow.stall(false, false);
     shard.config.epoch.0 = 2;
     shard.master().control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     shard.accept();

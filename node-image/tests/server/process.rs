@@ -29,7 +29,7 @@ fn a_closed_terminal_does_not_end_a_node() {
 
 #[test]
 fn who_only_listens_is_not_idle() {
-    let node = Process::node(&["--timeout", "1"]);
+    let node = Process::node(&[]);
     let mut listeners = ["MONITOR", "SUBSCRIBE news", "PSUBSCRIBE n*", "BLPOP queue 0"]
         .map(|line| (line, Wire::connect(&node)));
     for (line, wire) in &mut listeners {
@@ -38,8 +38,9 @@ fn who_only_listens_is_not_idle() {
             wire.read();
         }
     }
+    until("the last one is blocked", || node.info("blocked_clients") == "1");
     let mut idle = Wire::connect(&node);
-    idle.run("PING");
+    assert_eq!(idle.run("CONFIG SET timeout 1"), "+OK");
     until("the idle one is closed", || idle.is_closed());
     for (line, wire) in &mut listeners {
         assert!(wire.is_silent() || !wire.is_closed(), "{line}");

@@ -5,7 +5,7 @@ use kv_core::slot::{SlotSet, key_slot};
 use rustix::process::Signal;
 
 use crate::support::pair::Pair;
-use crate::support::shard::{Shard, accept, config};
+use crate::support::shard::{Shard, accept, config, long_lease};
 use crate::support::wire::{Wire, compare};
 use crate::support::{Process, until};
 
@@ -175,11 +175,13 @@ fn many_tracked_keys_are_all_invalidated_when_slots_leave() {
 
 #[test]
 fn invalidations_wait_behind_held_replies_and_survive_their_failure() {
-    let shard =
-        Shard::new(1, |config| config.acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 500 });
+    let shard = Shard::new(1, |config| {
+        config.acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 500 };
+        long_lease(config);
+    });
     let master = shard.master();
     let [mut inbox, mut writer] = [(); 2].map(|()| Wire::connect(master));
-    assert_eq!(writer.run("SET k 0"), "+OK");
+    until("a write is confirmed", || writer.run("SET k 0") == "+OK");
     let id = inbox.run("CLIENT ID");
     inbox.run("SUBSCRIBE __redis__:invalidate");
     let (mut direct, mut redirected) =

@@ -194,25 +194,27 @@ fn what_is_refused_while_queueing_aborts() {
 fn a_watched_key_that_expires_is_a_change_unless_it_was_expired_when_watched() {
     let node = Process::node(&[]);
     let (mut a, mut b) = (Wire::connect(&node), Wire::connect(&node));
-    assert_eq!(a.run("SET k v PX 300"), "+OK");
-    assert_eq!(a.run("WATCH k"), "+OK");
+    until("a key is watched before it expires", || {
+        ["UNWATCH", "SET k v PX 300", "WATCH k"].iter().for_each(|line| assert_eq!(a.run(line), "+OK"));
+        a.run("EXISTS k") == ":1"
+    });
     until("the key expires", || b.run("EXISTS k") == ":0");
     assert_eq!(a.run("MULTI"), "+OK");
     assert_eq!(a.run("PING"), "+QUEUED");
     assert_eq!(a.run("EXEC"), "*-1");
 
     // On a replica the key stays, hidden, until the master says to delete it.
-    let master = Process::node(&[]);
+    let master = Process::node(&["--enable-debug-command", "yes"]);
+    let () = master.run(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]).unwrap();
     let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
     let () = master.run(&["SET", "stays", "v"]).unwrap();
     until("the replica is in sync", || replica.info("master_link_status") == "up");
     let () = master.run(&["SET", "k", "v", "PX", "1000"]).unwrap();
     let mut wire = Wire::connect(&replica);
     until("the key arrives", || wire.run("DBSIZE") == ":2");
-    master.signal(rustix::process::Signal::STOP);
     until("the key expires", || wire.run("EXISTS k") == ":0");
     assert_eq!(wire.run("WATCH k"), "+OK");
-    master.signal(rustix::process::Signal::CONT);
+    let () = master.run(&["DEBUG", "SET-ACTIVE-EXPIRE", "1"]).unwrap();
     until("the master deletes it", || wire.run("DBSIZE") == ":1");
     assert_eq!(wire.run("MULTI"), "+OK");
     assert_eq!(wire.run("PING"), "+QUEUED");

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, accept, config, tell_map, tell_map_at};
+use crate::support::shard::{Shard, accept, config, long_lease, tell_map, tell_map_at};
 use crate::support::wire::Wire;
 use crate::support::{Process, until};
 use kv_core::control::NodeReport;
@@ -24,7 +24,14 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn shard(replicas: usize, acknowledge: Acknowledge) -> Shard {
-    let shard = Shard::new(replicas, |config| config.acknowledge = acknowledge);
+    shard_with(&[], replicas, acknowledge)
+}
+
+fn shard_with(args: &[&str], replicas: usize, acknowledge: Acknowledge) -> Shard {
+    let shard = Shard::with(args, replicas, |config| {
+        config.acknowledge = acknowledge;
+        long_lease(config);
+    });
     until("the master knows who has what", || settled(&shard));
     shard
 }
@@ -34,6 +41,12 @@ fn change(shard: &mut Shard, change: impl FnOnce(&mut ShardConfig)) {
     shard.config.epoch.0 += 1;
     change(&mut shard.config);
     shard.accept();
+}
+
+/// Has replies wait only briefly from now on. Writes that must succeed come before.
+fn shorten_timeout(shard: &mut Shard) {
+    change(shard, |config| config.acknowledge = quorum(2, SHORT));
+    until("the master knows who has what", || settled(shard));
 }
 
 fn settled(shard: &Shard) -> bool {
@@ -71,9 +84,7 @@ fn a_reply_waits_for_its_copies_and_only_its_own_connection_does() {
 
 #[test]
 fn a_reply_about_keys_waits_and_one_about_the_server_does_not() {
-    let args = ["--enable-debug-command", "yes"];
-    let shard = Shard::with(&args, 1, |config| config.acknowledge = quorum(2, LONG));
-    until("the master knows who has what", || settled(&shard));
+    let shard = shard_with(&["--enable-debug-command", "yes"], 1, quorum(2, LONG));
     shard.nodes[1].signal(Signal::STOP);
     let mut writer = Wire::connect(shard.master());
     writer.send(&["SET", "a", "1"]);
@@ -103,16 +114,17 @@ fn who_waited_for_a_key_while_a_write_was_not_confirmed_is_answered() {
     writer.send(&["SET", "a", "1"]);
     until("it is held", || shard.master().info("kv_held_clients") == "1");
     worker.send(&["BRPOP", "jobs", "0.5"]);
-    until("the worker waits", || shard.master().info("blocked_clients") == "1");
+    until("the worker waits", || Wire::connect(shard.master()).run("CLIENT LIST").contains("cmd=brpop"));
     shard.nodes[1].signal(Signal::CONT);
     assert_eq!((writer.read(), worker.read()), ("+OK".to_owned(), "*-1".to_owned()));
 }
 
 #[test]
 fn what_is_not_confirmed_in_time_is_said_to_be_uncertain() {
-    let shard = shard(1, quorum(2, SHORT));
+    let mut shard = shard(1, quorum(2, LONG));
     let mut client = Wire::connect(shard.master());
     assert_eq!(client.run("SET a 1"), "+OK");
+    shorten_timeout(&mut shard);
     shard.nodes[1].signal(Signal::STOP);
     client.send(&["SET", "a", "2"]);
     client.send(&["MGET", "a", "{a}b"]);
@@ -169,7 +181,8 @@ fn semisync_recovers_under_steady_load_as_soon_as_replicas_keep_up() {
     let nodes = vec![Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[])];
     let slow = Proxy::slow(nodes[0].port, Duration::from_millis(5));
     let acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: 1000 };
-    let config = ShardConfig { acknowledge, ..config(1, &nodes[0], &[&nodes[1]]) };
+    let mut config = ShardConfig { acknowledge, ..config(1, &nodes[0], &[&nodes[1]]) };
+    long_lease(&mut config);
     let shard = Shard { nodes, config };
     shard.accept();
     let both: Vec<_> = shard.nodes.iter().collect();
@@ -198,8 +211,9 @@ fn semisync_recovers_under_steady_load_as_soon_as_replicas_keep_up() {
 
 #[test]
 fn a_write_that_nobody_could_confirm_is_refused_before_it_runs() {
-    let mut shard = shard(1, quorum(2, SHORT));
+    let mut shard = shard(1, quorum(2, LONG));
     let () = shard.master().run(&["SET", "a", "1"]).unwrap();
+    shorten_timeout(&mut shard);
     shard.nodes[1].kill();
     until("the master knows", || shard.master().info("connected_slaves") == "0");
     let refused = shard.master().run::<String>(&["SET", "a", "2"]).unwrap_err();
@@ -248,28 +262,28 @@ fn a_master_that_steps_down_leaves_nobody_waiting() {
 
 #[test]
 fn semisync_degrades_when_replicas_do_not_keep_up_and_recovers_when_they_do() {
-    let shard = shard(1, Acknowledge::SemiSync { replicas: 1, timeout_ms: SHORT });
+    let semisync = |timeout_ms| Acknowledge::SemiSync { replicas: 1, timeout_ms };
+    let mut shard = shard(1, semisync(LONG));
     let mut client = Wire::connect(shard.master());
     assert_eq!(client.run("SET a 1"), "+OK");
     assert!(!degraded(&shard));
     shard.nodes[1].signal(Signal::STOP);
+    shard.config.epoch.0 += 1;
+    shard.config.acknowledge = semisync(SHORT);
+    accept(shard.master(), &shard.config).unwrap();
     assert_eq!(client.run("SET a 2"), "+OK", "acknowledged in the end");
     assert!(degraded(&shard));
     assert_eq!(client.run("SET a 3"), "+OK");
     assert_eq!(shard.master().info("kv_degradations"), "1");
     shard.nodes[1].signal(Signal::CONT);
+    accept(&shard.nodes[1], &shard.config).unwrap();
     until("it recovers", || !degraded(&shard));
 }
 
 /// What was degraded under SemiSync is nothing that Quorum knows.
 #[test]
 fn a_degraded_master_that_gets_quorum_waits_for_copies() {
-    let mut shard = Shard::new(1, |config| {
-        config.acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: SHORT };
-        // The stopped one is asked for the lease, too.
-        (config.failover.lease_ms, config.failover.down_after_ms) = (LONG, 2 * LONG);
-    });
-    until("the master knows who has what", || settled(&shard));
+    let mut shard = shard(1, Acknowledge::SemiSync { replicas: 1, timeout_ms: SHORT });
     let mut client = Wire::connect(shard.master());
     shard.nodes[1].signal(Signal::STOP);
     assert_eq!(client.run("SET a 1"), "+OK");
@@ -352,11 +366,12 @@ fn who_was_answered_as_the_master_stepped_down_is_not_told_that_all_is_well() {
 
 #[test]
 fn a_client_whose_large_replies_became_errors_is_read_on() {
-    let shard = shard(1, quorum(2, SHORT));
+    let mut shard = shard(1, quorum(2, LONG));
     let mut client = Wire::connect(shard.master());
     let large = "x".repeat(400_000);
     client.send(&["SET", "large", &large]);
     assert_eq!(client.read(), "+OK");
+    shorten_timeout(&mut shard);
     shard.signal(&[1], Signal::STOP);
     client.send(&["SET", "a", "1"]);
     // More than a client may have unread: the rest of its requests wait until these are gone.

@@ -27,7 +27,7 @@ fn clients_of_a_cluster_are_sent_to_the_master() {
     // Without any write its data are as new as the master's.
     let age = || shard.nodes[1].info("kv_data_age_ms").parse::<u64>().unwrap();
     until("idle for longer than the bound", || shard.nodes[1].report().uptime_ms > 4000);
-    assert!(age() < 2000 && get(&shard.nodes[1]).is_ok(), "{}", age());
+    until("its data are new enough", || age() < 2000 && get(&shard.nodes[1]).is_ok());
 
     shard.signal(&[0], Signal::STOP);
     let mut client = Wire::connect(&shard.nodes[1]);

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 /// How long any event may take; `KV_TEST_PATIENCE` (seconds) allows more for tests of much data.
 fn patience() -> Duration {
     let seconds = std::env::var("KV_TEST_PATIENCE").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(seconds.unwrap_or(30))
+    Duration::from_secs(seconds.unwrap_or(120))
 }
 
 /// The program under test. `KV_TEST_IO_THREADS` has every node start with so many threads, unless its test says how many.

@@ -20,6 +20,11 @@ pub fn config(epoch: u64, master: &Process, replicas: &[&Process]) -> ShardConfi
     ShardConfig::new(ClusterUid("uid".into()), 0, Epoch(epoch), id(master), members, SlotSet::all())
 }
 
+/// A lease that outlasts a test, also while the replicas that grant it are frozen.
+pub fn long_lease(config: &mut ShardConfig) {
+    (config.failover.lease_ms, config.failover.down_after_ms) = (300_000, 400_000);
+}
+
 pub fn accept(node: &Process, config: &ShardConfig) -> redis::RedisResult<kv_core::control::NodeReport> {
     node.control(&["ACCEPT", &serde_json::to_string(config).unwrap()])
 }

@@ -10,7 +10,7 @@ fn table(cluster: &Cluster) -> String {
 
 #[test]
 fn status_names_an_endless_script_and_the_shard_goes_on_without_its_writes() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, failover: {busyAfter: 4s}}");
+    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, failover: {busyAfter: 8s}}");
     let old = master(&cluster.status().unwrap(), 0);
     let mut client = cluster.connect(&old);
     client.set::<_, _, ()>("n", 10).unwrap();

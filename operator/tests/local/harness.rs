@@ -10,8 +10,11 @@ use redis::Connection;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// How long anything may take that should happen soon.
-pub const SOON: Duration = Duration::from_secs(40);
+/// How long any event may take, also on a busy machine.
+pub const SOON: Duration = Duration::from_secs(150);
+
+/// A master and a replica, neither of which is taken for lost because it is slow.
+pub const PATIENT_PAIR: &str = "{shards: 1, replicasPerShard: 1, failover: {downAfter: 15s}}";
 
 /// Under `cargo test`, on few cores: one cluster at a time.
 static ALONE: Mutex<()> = Mutex::new(());

@@ -8,7 +8,7 @@ use kv_operator::provider::local::layout::Layout;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, eventually, master, node_program, process, runs, signal};
+use crate::harness::{Cluster, PATIENT_PAIR, eventually, master, node_program, process, runs, signal};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -118,11 +118,11 @@ fn a_bad_spec_is_refused_and_the_cluster_untouched() {
 
 #[test]
 fn replicas_and_topology_are_changed_live() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
+    let cluster = Cluster::ready(PATIENT_PAIR);
     let (master_pid, port) = (cluster.pid("shop-0-0"), cluster.port("shop-0-0"));
     let _: () = cluster.connect("shop-0-0").set("key", "value").unwrap();
 
-    let chain = "{shards: 1, replicasPerShard: 2, replication: {topology: {type: Chain}}}";
+    let chain = "{shards: 1, replicasPerShard: 2, failover: {downAfter: 15s}, replication: {topology: {type: Chain}}}";
     assert!(cluster.apply(chain).status.success());
     let status = cluster.wait_for("3 nodes in a chain", |status| {
         status["cluster"]["status"]["ready"] == "3/3"
@@ -135,7 +135,7 @@ fn replicas_and_topology_are_changed_live() {
     let _: () = redis::cmd("READONLY").query(&mut replica).unwrap();
     assert_eq!(replica.get::<_, String>("key").unwrap(), "value");
 
-    assert!(cluster.apply("{shards: 1, replicasPerShard: 1}").status.success());
+    assert!(cluster.apply(PATIENT_PAIR).status.success());
     cluster.wait_for("2 nodes", |status| {
         status["cluster"]["status"]["ready"] == "2/2" && status["processes"].as_array().unwrap().len() == 2
     });

@@ -6,12 +6,12 @@ use std::net::TcpListener;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, SOON, connect, eventually, master, signal};
+use crate::harness::{Cluster, PATIENT_PAIR, SOON, connect, eventually, master, signal};
 
 #[test]
 fn masters_come_back_to_where_they_should_live() {
     let cluster = Cluster::ready(
-        "{shards: 1, replicasPerShard: 1, failover: {preferred: {ordinal: 1}, failback: WhenCaughtUp, failbackAfter: 1s}}",
+        "{shards: 1, replicasPerShard: 1, failover: {downAfter: 15s, preferred: {ordinal: 1}, failback: WhenCaughtUp, failbackAfter: 1s}}",
     );
     let home = |status: &Value| master(status, 0) == "shop-0-1";
     cluster.wait_for("the master lives where it should", home);
@@ -60,7 +60,7 @@ fn a_lost_master_is_posted_with_its_receipt() {
     listener.set_nonblocking(true).unwrap();
     let mut cluster = Cluster::new();
     cluster.notify_url = format!("http://{}/hook", listener.local_addr().unwrap());
-    cluster.write("{shards: 1, replicasPerShard: 1}");
+    cluster.write(PATIENT_PAIR);
     cluster.up();
     let old = master(&cluster.wait_ready(), 0);
     signal(cluster.pid(&old), "KILL");
@@ -75,7 +75,7 @@ fn a_lost_master_is_posted_with_its_receipt() {
 #[test]
 fn a_shard_without_a_quorum_goes_on_once_where_a_user_says_so() {
     let spec = |policy: &str| {
-        format!("{{shards: 1, replicasPerShard: 2, failover: {{downAfter: 1s, onQuorumLoss: {policy}}}}}")
+        format!("{{shards: 1, replicasPerShard: 2, failover: {{downAfter: 4s, onQuorumLoss: {policy}}}}}")
     };
     let cluster = Cluster::ready(&spec("Abort"));
     let old = master(&cluster.status().unwrap(), 0);

@@ -5,7 +5,7 @@ use std::process::Output;
 use redis::{Commands, RedisResult};
 use serde_json::Value;
 
-use crate::harness::{Cluster, eventually, master, runs};
+use crate::harness::{Cluster, PATIENT_PAIR, eventually, master, runs};
 
 fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&*output.stdout, &*output.stderr].concat()).into_owned()
@@ -119,10 +119,14 @@ fn a_file_may_hold_secrets_and_the_command_line_adds_to_it() {
 
 #[test]
 fn nodes_are_started_anew_one_by_one_for_a_directive_and_when_asked() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
+    let cluster = Cluster::ready(PATIENT_PAIR);
     let () = cluster.connect("shop-0-0").set("key", "value").unwrap();
     let steps: [(&str, &dyn Fn() -> Output); 2] = [
-        ("io-threads", &|| cluster.apply("{shards: 1, replicasPerShard: 1, config: {io-threads: 2}}")),
+        ("io-threads", &|| {
+            cluster.apply(
+                "{shards: 1, replicasPerShard: 1, failover: {downAfter: 15s}, config: {io-threads: 2}}",
+            )
+        }),
         ("restart", &|| cluster.run(&["restart"])),
     ];
     for (what, ask) in steps {

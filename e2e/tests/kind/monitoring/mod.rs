@@ -210,7 +210,7 @@ impl Watched {
         let keys: Vec<_> = (0..20).map(|key| format!("cold:{key}")).collect();
         let read: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
         assert!(self.kind.ask(&master, &read).await.is_err());
-        // The master hands over and gets a new copy, with the alerts of that.
+        // The master switches over and gets a new copy, with the alerts of that.
         self.has_values("max_over_time(ALERTS{alertname=\"KvValuesUnreadable\"}[10s])").await?;
         self.fired.insert("KvValuesUnreadable");
         self.firing(&["KvTieringNearlyFull"]).await?;

@@ -62,7 +62,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// Cuts the ways by which a site reads another, if this says so, and mends the others.
+    /// Cuts the ways by which a site reads another, if this says so, and restores the others.
     fn cut(&self, mut is_cut: impl FnMut(usize, usize) -> bool) {
         for (reader, lines) in self.lines.iter().enumerate() {
             lines.iter().enumerate().for_each(|(source, line)| line.cut(is_cut(reader, source)));
