@@ -7,8 +7,8 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 
 SAMPLE ?= samples/kvcluster.yaml
-# kv-backup is built only for a sample that has backups or a restore.
-FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore)"?:' $(SAMPLE) && echo -p kv-backup)
+# kv-backup is built only for a sample that has backups, a restore or sites.
+FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites)"?:' $(SAMPLE) && echo -p kv-backup)
 export KV_KIND_NAME ?= kvcluster
 # Programs show it in --version.
 export KV_COMMIT := $(shell scripts/commit)
