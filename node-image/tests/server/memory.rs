@@ -56,6 +56,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     slow.stall(false, false);
     slow.restore();
     until("they make room again", || replica.log().matches(FREED).count() == 2);
+    slow.stall(false, true);
     replica.kill();
     slow.cut();
     replica.restart();

@@ -1,5 +1,7 @@
 //! `replica-max-staleness`: a replica whose data are too old sends readers to the master.
 
+use std::time::{Duration, Instant};
+
 use crate::support::shard::Shard;
 use crate::support::wire::Wire;
 use crate::support::{Process, Run, until};
@@ -27,7 +29,13 @@ fn clients_of_a_cluster_are_sent_to_the_master() {
     // Without any write its data are as new as the master's.
     let age = || shard.nodes[1].info("kv_data_age_ms").parse::<u64>().unwrap();
     until("idle for longer than the bound", || shard.nodes[1].report().uptime_ms > 4000);
-    until("its data are new enough", || age() < 2000 && get(&shard.nodes[1]).is_ok());
+    let mut fresh_since = Instant::now();
+    until("its data stay new enough for longer than the bound", || {
+        if age() >= 2000 || get(&shard.nodes[1]).is_err() {
+            fresh_since = Instant::now();
+        }
+        fresh_since.elapsed() > Duration::from_secs(3)
+    });
 
     shard.signal(&[0], Signal::STOP);
     let mut client = Wire::connect(&shard.nodes[1]);
