@@ -502,10 +502,11 @@ fn no_directive_and_no_pause_locks_the_operator_out() {
 
 #[test]
 fn the_operator_is_not_closed_for_being_idle() {
-    let node = Process::managed("a", &["--timeout", "1"]);
+    let node = Process::managed("a", &[]);
     let mut operator = Wire::connect(&node);
     operator.send(&["AUTH", "kv-operator", "secret"]);
     assert!(operator.read().contains("OK"));
+    let () = node.run(&["CONFIG", "SET", "timeout", "1"]).unwrap();
     for _ in 0..2 {
         let mut client = raw(&node);
         client.write_all(&request(&[b"PING"])).unwrap();
