@@ -1,10 +1,8 @@
 //! What a command of a replication stream changes.
 
+use kv_data::command::replicated::{Beside, beside_data};
 use kv_data::command::row::{self, Row};
 use kv_data::command::{Args, DataHandler};
-
-/// The commands on the server that a stream has, apart from `FUNCTION`.
-const ON_SERVER: [&str; 8] = ["select", "multi", "exec", "ping", "replconf", "publish", "spublish", "script"];
 
 pub(crate) enum Change {
     Nothing,
@@ -17,11 +15,11 @@ pub(crate) enum Change {
 
 impl Change {
     pub(crate) fn of(args: Args<'_>) -> Self {
-        match row::find(args.at(0)) {
-            Some(row) => Self::Keys(row),
-            None if args.is(0, "function") => Self::Libraries,
-            None if ON_SERVER.iter().any(|name| args.is(0, name)) => Self::Nothing,
-            None => Self::Unknown,
+        match beside_data(args) {
+            Some(Beside::Function) => Self::Libraries,
+            Some(_) => Self::Nothing,
+            None if args.is(0, "multi") || args.is(0, "exec") => Self::Nothing,
+            None => row::find(args.at(0)).map_or(Self::Unknown, Self::Keys),
         }
     }
 }

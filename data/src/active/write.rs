@@ -12,10 +12,9 @@ use super::Site;
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope};
+use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
-use crate::keyspace::value::List;
-use crate::keyspace::{Collection, ExpiryMode, Keyspace, Layer, ValueRef};
+use crate::keyspace::{ExpiryMode, Keyspace, Layer, ValueRef};
 use crate::rdb::dump::restore;
 
 /// A longer string that was changed in place does not travel whole.
@@ -25,7 +24,7 @@ const LONGEST_SENT: usize = 1024;
 const MOST_ELEMENTS: usize = 1024;
 
 /// The words of some commands.
-type Commands<'a> = Vec<Vec<Cow<'a, [u8]>>>;
+type Commands<'a> = Vec<Words<'a>>;
 
 /// What the places that a command names showed before it ran.
 type Before = Vec<Option<Vec<u8>>>;
@@ -502,25 +501,13 @@ impl Site {
 }
 
 /// What a command did to one key, which has this value now. `None` if that takes other keys to say.
-fn part_for<'a>(key: &'a [u8], value: ValueRef<'_>, args: Args<'a>) -> Option<Commands<'a>> {
+fn part_for<'a>(key: &[u8], value: ValueRef<'_>, args: Args<'a>) -> Option<Commands<'a>> {
     let row = row::find(args.at(0))
         .filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)))?;
-    let keys = || row.spec.keys.indices(args).map(|index| args.at(index));
-    if !keys().any(|other| other == key) {
-        return Some(Vec::new());
-    }
-    if keys().all(|other| other == key) {
+    let keys = || row.spec.keys.indices(args);
+    let Some(at) = keys().find(|at| args.at(*at) == key) else { return Some(Vec::new()) };
+    if keys().all(|at| args.at(at) == key) {
         return Some(vec![args.all().iter().map(|word| Cow::from(*word)).collect()]);
     }
-    let (from_left, to_left) = match args.is(0, "lmove") {
-        true => (args.is(3, "left"), args.is(4, "left")),
-        false => args.is(0, "rpoplpush").then_some((false, true))?,
-    };
-    let word = |text: &'static str| Cow::from(text.as_bytes());
-    if args.at(1) == key {
-        return Some(vec![vec![word(if from_left { "LPOP" } else { "RPOP" }), key.into()]]);
-    }
-    let list = List::of_ref(value)?;
-    let item = list.get(if to_left { 0 } else { list.len().checked_sub(1)? })?;
-    Some(vec![vec![word(if to_left { "LPUSH" } else { "RPUSH" }), key.into(), item.to_vec().into()]])
+    Some(vec![(row.details.per_key)(args, at, Some(value))?])
 }

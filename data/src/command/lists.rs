@@ -4,8 +4,10 @@ use super::data::{
     length, limit, negatable, pop_count, pop_keys, positive, resolve_index, resolve_range, timeout_ms,
 };
 use super::long_reply::{Form, end_with};
+use super::row::Words;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::value::{End, List};
+use crate::keyspace::{Collection, ValueRef};
 
 crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
@@ -69,10 +71,12 @@ crate::commands! { DataHandler, List;
         complexity: "O(N) for a list of N elements.";
     "lmove" 5 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, end(args, 3)?, end(args, 4)?).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        per_key: |args, at, value| shift_per_key(args, at, value, end(args, at + 2).ok()?),
         summary: "Returns an element after popping it from one list and pushing it to another. Deletes the list if the last element was moved.",
         usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>", since: "6.2.0", complexity: "O(1)";
     "rpoplpush" 3 [WRITE DENYOOM BRIEF] => |ctx, args| shift(ctx, args, End::Right, End::Left).map(drop),
         keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
+        per_key: |args, at, value| shift_per_key(args, at, value, if at == 1 { End::Right } else { End::Left }),
         summary: "Returns the last element of a list after removing and pushing it to another list. Deletes the list if the last element was popped.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";
     "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
@@ -393,6 +397,17 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
     ctx.notify(at.db, from, popped(from_end));
     ctx.reply.bulk(&item);
     Ok(true)
+}
+
+/// The pop or the push that [`shift`] did at this end of the key at `at`.
+fn shift_per_key<'a>(args: Args<'a>, at: usize, value: Option<ValueRef<'_>>, end: End) -> Option<Words<'a>> {
+    let (is_left, key) = (matches!(end, End::Left), args.at(at).into());
+    if at == 1 {
+        return Some(vec![if is_left { b"LPOP" } else { b"RPOP" }.into(), key]);
+    }
+    let list = List::of_ref(value?)?;
+    let item = list.get(if is_left { 0 } else { list.len().checked_sub(1)? })?;
+    Some(vec![if is_left { b"LPUSH" } else { b"RPUSH" }.into(), key, item.to_vec().into()])
 }
 
 fn blmove(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {

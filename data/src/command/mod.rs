@@ -32,6 +32,8 @@ pub mod parts;
 mod polygon;
 mod popcount;
 #[doc(hidden)]
+pub mod replicated;
+#[doc(hidden)]
 pub mod row;
 mod sample;
 mod scan;

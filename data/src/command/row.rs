@@ -32,6 +32,7 @@ mod handling;
 mod merge;
 mod rights;
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 pub use handling::{Combine, Handling, Local, Split, Unavailable};
@@ -39,6 +40,10 @@ pub use merge::{FIELD_EXPIRY, How, Merge, NO_KEYS, Named};
 pub use rights::{Access, Categories, KeyFlags, Need, Scope};
 
 use super::{Args, CommandSpec, DataHandler, Flags, KeySpec, ROWS};
+use crate::keyspace::ValueRef;
+
+/// The name and the arguments of a command.
+pub type Words<'a> = Vec<Cow<'a, [u8]>>;
 
 /// A command. `H` is the type of its handler.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +71,9 @@ pub struct Details {
     pub proxy: Handling,
     /// What an active-active site does with the command, if it writes.
     pub merge: Option<Merge>,
+    /// For a write to several keys: a command that does the same to the key at this index alone, given the key's value
+    /// afterwards. Without one, moving slots and active-active sites may send that whole value.
+    pub per_key: for<'a> fn(Args<'a>, usize, Option<ValueRef<'_>>) -> Option<Words<'a>>,
     /// The arguments. `[...]` is optional, `|` separates alternatives, `<...>` groups, and `...` repeats.
     pub usage: &'static str,
     /// How the time grows with the data, in the structures of this node. A packed collection counts as constant.
@@ -85,6 +93,7 @@ impl Details {
         acl: Categories::empty(),
         proxy: Handling::Forward,
         merge: None,
+        per_key: |_, _, _| None,
         usage: "",
         complexity: "",
         tips: "",
@@ -184,6 +193,7 @@ macro_rules! commands {
         acl: [$($category:ident)*],
         proxy: $proxy:ident $(($how:ident))?,
         $(merge: $merge:expr,)?
+        $(per_key: $per_key:expr,)?
         summary: $summary:literal, usage: $usage:literal, since: $since:literal, complexity: $complexity:literal
         $(, tips: $tips:literal)?
         $(, history: [$($version:literal $change:literal),+])?
@@ -218,6 +228,7 @@ macro_rules! commands {
                     use $crate::command::row::{FIELD_EXPIRY, How::*, Merge::*, NO_KEYS, Named};
                     $merge
                 }),)?
+                $(per_key: $per_key,)?
                 usage: $usage,
                 complexity: $complexity,
                 $(tips: $tips,)?

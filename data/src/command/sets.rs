@@ -40,6 +40,7 @@ crate::commands! { DataHandler, Set;
         history: ["2.6.0" "New argument: a count."];
     "smove" 4 [WRITE FAST] => smove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(3, 1, IfChanged)),
+        per_key: |args, at, _| Some(vec![if at == 1 { b"SREM" } else { b"SADD" }.into(), args.at(at).into(), args.at(3).into()]),
         summary: "Moves a member from one set to another.", usage: "source destination member", since: "1.0.0",
         complexity: "O(1)";
     "sinter" -2 [READONLY] => sinter, keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),

@@ -1,5 +1,6 @@
 //! From what a command did to the log of writes.
 
+use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
 
 use super::run::Origin;
@@ -187,7 +188,8 @@ impl Server {
                 client.db = db;
                 self.log.set_stream_db(Some(db));
             }
-            Beside::Message(scope) => self.deliver(scope, args.at(1), args.at(2)),
+            Beside::Message => self.deliver(Scope::Channel, args.at(1), args.at(2)),
+            Beside::ShardMessage => self.deliver(Scope::Shard, args.at(1), args.at(2)),
             Beside::Function => self.apply_library(args),
             Beside::LeftOut => {
                 self.note_left_out(&name_of(args), "what a parent knows of scripts is its own")
@@ -249,38 +251,6 @@ fn data_command(args: Args<'_>) -> Result<(&'static CommandSpec, DataHandler), S
     };
     spec.check(args).map_err(|error| error.to_string())?;
     Ok((spec, handler))
-}
-
-/// What a replication stream holds besides commands on data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) enum Beside {
-    /// Nothing to be done with data: PING, REPLCONF, an empty line.
-    Nothing,
-    /// SELECT.
-    Select,
-    /// PUBLISH, SPUBLISH.
-    Message(Scope),
-    /// Changes libraries of functions.
-    Function,
-    /// SCRIPT, which Redis replicated before 7.0.
-    LeftOut,
-}
-
-/// What a command of a stream is, if it is none on data.
-pub(in crate::server) fn beside_data(args: Args<'_>) -> Option<Beside> {
-    const NAMES: [(&str, Beside); 7] = [
-        ("select", Beside::Select),
-        ("ping", Beside::Nothing),
-        ("publish", Beside::Message(Scope::Channel)),
-        ("spublish", Beside::Message(Scope::Shard)),
-        ("replconf", Beside::Nothing),
-        ("function", Beside::Function),
-        ("script", Beside::LeftOut),
-    ];
-    if args.len() == 0 {
-        return Some(Beside::Nothing);
-    }
-    NAMES.into_iter().find(|(name, _)| args.is(0, name)).map(|(_, beside)| beside)
 }
 
 /// Says what is wrong with a command of a stream, if it can be told before it runs.

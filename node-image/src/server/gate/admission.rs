@@ -167,7 +167,7 @@ impl Server {
                 }
             }
             found.leave |= spec.name == "migrate";
-            if opens && other_database(client.db, args).is_some() {
+            if opens && other_database(client.db, spec, args).is_some() {
                 found = in_other_database(found);
             }
         }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kv_core::directive::Value;
+use kv_data::command::replicated::{Beside, beside_data};
 use mio::Events;
 
 use crate::command::Args;
@@ -15,7 +16,7 @@ use crate::persist::rdb::{self, RdbError};
 use crate::persist::watched::Watched;
 use crate::persist::{Blank, warn_of_modules};
 use crate::script::{Policy, Text};
-use crate::server::execution::propagate::{Beside, beside_data, select};
+use crate::server::execution::propagate::select;
 use crate::server::{Clock, Ending, Event, Server};
 use crate::{notice, verbose, warning};
 

@@ -3,7 +3,9 @@
 //! The commands are for database 0, except between `SELECT n` and `SELECT 0`. A target of a release that moves only database 0
 //! fails at the first `SELECT`. So it gets no key that it would misplace, and slots without such keys still reach it.
 
-use crate::command::Args;
+use kv_data::command::row::Scope;
+
+use crate::command::{Args, CommandSpec, table};
 use crate::resp::encode;
 
 /// The end of the id of a hold whose slots have keys outside database 0. The id is in the certificate, so a target can tell
@@ -33,18 +35,16 @@ fn push_select(out: &mut Vec<u8>, db: usize) {
 
 /// Appends a command that has run in a database.
 pub(super) fn push_change(out: &mut Vec<u8>, db: usize, args: Args<'_>) {
-    if db == 0 && other_database(db, args).is_some() {
+    if db == 0 && table::lookup(args.at(0)).and_then(|spec| other_database(db, spec, args)).is_some() {
         push_select(out, 0);
     }
     in_database(db, out, |out| encode(out, args.all()));
 }
 
-/// The database to which a `MOVE` or `COPY` in the database `db` writes, if that is another one.
-pub(in crate::server) fn other_database(db: usize, args: Args<'_>) -> Option<usize> {
-    let place = match args.is(0, "copy") {
-        true => (3..args.len()).rfind(|at| args.is(*at, "db"))? + 1,
-        false => args.is(0, "move").then_some(2)?,
-    };
+/// The database to which a command on keys of the database `db` writes, if that is another one.
+pub(in crate::server) fn other_database(db: usize, spec: &CommandSpec, args: Args<'_>) -> Option<usize> {
+    let Scope::Databases(places) = table::details(spec).scope else { return None };
+    let place = places(args).pop().filter(|_| spec.has_keys())?;
     usize::try_from(args.integer(place).ok()?).ok().filter(|other| *other != db)
 }
 

@@ -20,7 +20,6 @@ use super::large::{Large, Sent, any_time};
 use crate::command::{Args, CommandSpec, table};
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::ReadAhead;
-use crate::keyspace::value::List;
 use crate::resp::encode;
 use crate::warning;
 
@@ -43,22 +42,6 @@ const MOST_NEW_LARGE: usize = 100;
 
 /// The log shows this many bytes of a key.
 const LOGGED_KEY: usize = 128;
-
-/// The commands that replace one key by what they make of the other ones, and the place of that key among their keys.
-const STORES: [(&str, usize); 12] = [
-    ("rename", 1),
-    ("renamenx", 1),
-    ("copy", 1),
-    ("bitop", 0),
-    ("geosearchstore", 0),
-    ("sdiffstore", 0),
-    ("sinterstore", 0),
-    ("sunionstore", 0),
-    ("zdiffstore", 0),
-    ("zinterstore", 0),
-    ("zrangestore", 0),
-    ("zunionstore", 0),
-];
 
 /// A database and a key.
 type Name = (usize, Box<[u8]>);
@@ -244,7 +227,7 @@ impl SlotCopy {
         out: &mut Vec<u8>,
     ) {
         let Some(spec) = table::lookup(args.at(0)) else { return };
-        match other_database(db, args) {
+        match other_database(db, spec, args) {
             Some(other) => self.pass_across(keyspace, (db, other), spec, args, out),
             None => in_database(db, out, |out| self.pass_within(keyspace, (db, keys), spec, args, out)),
         }
@@ -271,13 +254,14 @@ impl SlotCopy {
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) {
-        let moves = args.is(0, "move");
-        let (from, to) = (args.at(1), args.at(if moves { 1 } else { 2 }));
+        let mut keys = table::details(spec).keys(spec.keys, args).map(|(at, access)| (args.at(at), access));
+        let Some((from, access)) = keys.next() else { return };
+        let to = keys.next().map_or(from, |(to, _)| to);
         if self.has_arrived(db, from) && self.has_arrived(other, to) {
             return push_change(out, db, args);
         }
         self.resend(keyspace, other, to, spec.full_name);
-        if moves {
+        if access.changes() {
             self.resend(keyspace, db, from, spec.full_name);
         }
     }
@@ -291,45 +275,33 @@ impl SlotCopy {
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) {
-        let accesses = || table::details(spec).keys(spec.keys, args);
-        let command = spec.full_name;
-        let stored =
-            STORES.iter().find(|(name, _)| args.is(0, name)).and_then(|(_, at)| Some((*at, *keys.get(*at)?)));
-        // The patterns of SORT name further keys.
-        let reads_others = args.is(0, "sort") && (self.large.is_some() || !self.unsent.is_empty());
-        if reads_others {
+        let (details, command) = (table::details(spec), spec.full_name);
+        let accesses = || details.keys(spec.keys, args);
+        if details.reads_by_pattern(args) && (self.large.is_some() || !self.unsent.is_empty()) {
             keys.last().into_iter().for_each(|key| self.resend(keyspace, db, key, command));
         } else if keys.iter().all(|key| self.has_arrived(db, key)) {
             encode(out, args.all());
-        } else if let Some(key) =
-            keys.first().filter(|first| stored.is_none() && keys.iter().all(|key| key == *first))
-        {
+        } else if let Some(key) = keys.first().filter(|first| keys.iter().all(|key| key == *first)) {
             let replaces =
                 |(_, access): (usize, Access)| access.flags.intersects(KeyFlags::OW | KeyFlags::RM);
             if self.is_sending(db, key)
-                && (args.is(0, "set")
-                    || accesses().any(replaces)
-                    || keyspace.peek(any_time(db), key).is_none())
+                && (accesses().any(replaces) || keyspace.peek(any_time(db), key).is_none())
             {
                 self.resend(keyspace, db, key, command);
             } else {
                 self.pass_one(db, key, args.all(), out);
             }
-        } else if let Some((at, key)) = stored {
-            if keys.iter().enumerate().all(|(index, other)| index == at || self.has_arrived(db, other)) {
-                if self.is_sending(db, key) {
-                    self.give_up(keyspace);
-                }
-                self.unsent.remove(&(db, key.into()));
-                push_removal(out, key);
-                encode(out, args.all());
-            } else {
-                self.resend(keyspace, db, key, command);
-                if args.is(0, "rename") || args.is(0, "renamenx") {
-                    self.resend(keyspace, db, args.at(1), command);
-                }
+        } else if let Some(at) = destination(accesses())
+            && accesses().all(|(other, _)| other == at || self.has_arrived(db, args.at(other)))
+        {
+            let key = args.at(at);
+            if self.is_sending(db, key) {
+                self.give_up(keyspace);
             }
-        } else if self.pass_element(keyspace, db, args, out).is_none() {
+            self.unsent.remove(&(db, key.into()));
+            push_removal(out, key);
+            encode(out, args.all());
+        } else if self.pass_per_key(keyspace, db, spec, args, out).is_none() {
             let changed =
                 accesses().filter(|(_, access)| access.changes() || !access.flags.contains(KeyFlags::RO));
             changed.for_each(|(at, _)| self.resend(keyspace, db, args.at(at), command));
@@ -357,29 +329,23 @@ impl SlotCopy {
         }
     }
 
-    /// Handles the move of an element to another key as one change to each key, so that a busy queue need not be sent
-    /// again. `None` for other commands.
-    fn pass_element(
+    /// Handles a command as one change to each key, so that a busy queue need not be sent again. `None` if its row does not
+    /// say how.
+    fn pass_per_key(
         &mut self,
         keyspace: &Keyspace,
         db: usize,
+        spec: &CommandSpec,
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) -> Option<()> {
-        let (from, to) = (args.at(1), args.at(2));
-        if args.is(0, "smove") {
-            self.pass_one(db, from, &[b"SREM", from, args.at(3)], out);
-            self.pass_one(db, to, &[b"SADD", to, args.at(3)], out);
-            return Some(());
+        let changes = spec.keys.indices(args).map(|at| {
+            let value = keyspace.peek(any_time(db), args.at(at)).map(|entry| entry.value);
+            Some((args.at(at), (table::details(spec).per_key)(args, at, value)?))
+        });
+        for (key, words) in changes.collect::<Option<Vec<_>>>()? {
+            self.pass_one(db, key, &words.iter().map(AsRef::as_ref).collect::<Vec<_>>(), out);
         }
-        let (from_left, to_left) = match args.is(0, "lmove") {
-            true => (args.is(3, "left"), args.is(4, "left")),
-            false => args.is(0, "rpoplpush").then_some((false, true))?,
-        };
-        let list = keyspace.peek_as::<List>(any_time(db), to).ok()??;
-        let item = list.get(if to_left { 0 } else { list.len().checked_sub(1)? })?;
-        self.pass_one(db, from, &[if from_left { b"LPOP" } else { b"RPOP" }, from], out);
-        self.pass_one(db, to, &[if to_left { b"LPUSH" } else { b"RPUSH" }, to, &item], out);
         Some(())
     }
 
@@ -393,6 +359,12 @@ impl SlotCopy {
             self.restarts.entry((db, key.into())).or_default().command = command;
         }
     }
+}
+
+/// The index of the key that a command replaces by what it makes of its other keys.
+fn destination(keys: impl Iterator<Item = (usize, Access)>) -> Option<usize> {
+    let mut overwritten = keys.filter(|(_, access)| access.flags.contains(KeyFlags::OW));
+    overwritten.next().filter(|_| overwritten.next().is_none()).map(|(at, _)| at)
 }
 
 /// Whether a value may not fit into memory, so that it is never sent in one step.

@@ -228,6 +228,13 @@ fn a_value_that_is_replaced_or_read_while_it_is_sent_arrives_as_it_is() {
         "ZUNIONSTORE @b 2 @a @b",
         "ZUNIONSTORE @b 1 @a",
         "ZUNIONSTORE @a 2 @a @c",
+        "ZUNIONSTORE @b 1 @b WEIGHTS 2",
+        "ZUNIONSTORE @c 1 @c WEIGHTS 2",
+        "SORT @a STORE @b",
+        "SORT @b ALPHA STORE @a",
+        "SORT @b ALPHA STORE @b",
+        "GEORADIUSBYMEMBER @a 1 9 km STORE @b",
+        "MSETEX 2 @a 1 @b 2 KEEPTTL",
         "ZREMRANGEBYRANK @b 1 -2",
         "ZREMRANGEBYRANK @b 0 -1",
         "SORT @a BY @weight* STORE @sorted",
@@ -319,7 +326,15 @@ fn a_move_ends_though_a_large_value_keeps_getting_new_names() {
 
 #[test]
 fn a_large_value_that_is_removed_or_replaced_is_given_up_at_once() {
-    for line in ["DEL @a", "UNLINK @a", "GETDEL @a", "SET @a new", "SET @a new XX KEEPTTL", "MSET @a new"] {
+    for line in [
+        "DEL @a",
+        "UNLINK @a",
+        "GETDEL @a",
+        "SET @a new",
+        "SET @a new GET",
+        "SET @a new XX KEEPTTL",
+        "MSET @a new",
+    ] {
         let mut it = Move::new();
         it.write("SETRANGE @a 1100000 a");
         while it.copy.large().is_none() {
