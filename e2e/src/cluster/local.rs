@@ -530,11 +530,11 @@ async fn look_on(
 fn free_base_port() -> Result<u16> {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
     let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);
-    for base in own.into_iter().chain(std::iter::repeat_with(|| fastrand::u16(20_000..21_400)).take(200)) {
+    for base in own.into_iter().chain(std::iter::repeat_with(|| fastrand::u16(20_300..21_400)).take(200)) {
         let mut ports = (base..base + PORTS).flat_map(|port| OFFSETS.map(|offset| port + offset));
         if ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return Ok(base);
         }
     }
-    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20000 and 21400")))
+    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20300 and 21400")))
 }

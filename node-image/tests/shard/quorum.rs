@@ -109,14 +109,20 @@ fn a_reply_about_keys_waits_and_one_about_the_server_does_not() {
 #[test]
 fn who_waited_for_a_key_while_a_write_was_not_confirmed_is_answered() {
     let shard = shard(1, quorum(2, LONG));
-    shard.nodes[1].signal(Signal::STOP);
     let (mut writer, mut worker) = (Wire::connect(shard.master()), Wire::connect(shard.master()));
-    writer.send(&["SET", "a", "1"]);
-    until("it is held", || shard.master().info("kv_held_clients") == "1");
-    worker.send(&["BRPOP", "jobs", "0.5"]);
-    until("the worker waits", || Wire::connect(shard.master()).run("CLIENT LIST").contains("cmd=brpop"));
-    shard.nodes[1].signal(Signal::CONT);
-    assert_eq!((writer.read(), worker.read()), ("+OK".to_owned(), "*-1".to_owned()));
+    until("the write is confirmed before the worker's time is up", || {
+        shard.nodes[1].signal(Signal::STOP);
+        writer.send(&["SET", "a", "1"]);
+        until("it is held", || shard.master().info("kv_held_clients") == "1");
+        assert_eq!(worker.run("PING"), "+PONG"); // for `cmd=` to change
+        worker.send(&["BRPOP", "jobs", "0.5"]);
+        until("the worker waits", || Wire::connect(shard.master()).run("CLIENT LIST").contains("cmd=brpop"));
+        shard.nodes[1].signal(Signal::CONT);
+        assert_eq!(writer.read(), "+OK");
+        let still_waits = shard.master().info("blocked_clients") == "1";
+        assert_eq!(worker.read(), "*-1");
+        still_waits
+    });
 }
 
 #[test]

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::Duration;
 
-use super::{Process, until};
+use super::{Process, patience, until};
 
 pub struct Wire(BufReader<TcpStream>);
 
@@ -16,7 +15,7 @@ impl Wire {
 
     pub fn to(port: u16) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream.set_read_timeout(Some(patience())).unwrap();
         Self(BufReader::new(stream))
     }
 

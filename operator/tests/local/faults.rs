@@ -174,11 +174,11 @@ fn nodes_outlive_a_killed_up_and_are_taken_over() {
 
 #[test]
 fn a_node_that_was_told_to_leave_goes_also_if_up_is_killed_meanwhile() {
-    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2}");
+    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2, failover: {downAfter: 15s}}");
     let pid = cluster.pid("shop-0-2");
     // So it cannot be gone before `up` is.
     signal(pid, "STOP");
-    assert!(cluster.apply("{shards: 1, replicasPerShard: 1}").status.success());
+    assert!(cluster.apply(PATIENT_PAIR).status.success());
     eventually("it is told", || cluster.said().contains("shop-0-2 is being removed").then_some(()));
     cluster.kill_up();
     signal(pid, "CONT");

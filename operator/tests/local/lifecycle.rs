@@ -16,7 +16,7 @@ fn text(bytes: &[u8]) -> String {
 
 #[test]
 fn a_cluster_comes_up_is_shown_and_goes() {
-    let mut cluster = Cluster::ready("{shards: 2, replicasPerShard: 1}");
+    let mut cluster = Cluster::ready("{shards: 2, replicasPerShard: 1, failover: {downAfter: 15s}}");
     let status = cluster.status().unwrap();
     assert_eq!(status["cluster"]["status"]["ready"], "4/4");
     assert_eq!(status["cluster"]["status"]["masters"], "2/2");
@@ -97,7 +97,7 @@ fn a_stopped_cluster_remembers_no_port_or_address_that_was_refused() {
 
 #[test]
 fn a_bad_spec_is_refused_and_the_cluster_untouched() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
+    let cluster = Cluster::ready(PATIENT_PAIR);
     let before = cluster.status().unwrap();
     for (spec, field) in [
         ("{shards: 0}", "spec.shards"),
@@ -214,7 +214,7 @@ fn a_cluster_that_follows_a_source_is_as_far_as_it_can_come_by_itself() {
 
 #[test]
 fn nodes_without_an_up_are_shown_and_stopped() {
-    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
+    let mut cluster = Cluster::ready(PATIENT_PAIR);
     cluster.kill_up();
     eventually("both are shown", || (cluster.status()?["cluster"]["status"]["ready"] == "2/2").then_some(()));
     let pid = cluster.pid("shop-0-1");
@@ -232,7 +232,7 @@ fn nodes_without_an_up_are_shown_and_stopped() {
 
 #[test]
 fn a_copied_folder_leaves_the_original_alone_and_a_moved_one_is_the_same() {
-    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 1}");
+    let mut cluster = Cluster::ready(PATIENT_PAIR);
     let pids = ["shop-0-0", "shop-0-1"].map(|node| cluster.pid(node));
     let copy = cluster.dir().with_file_name("copy");
     assert!(Command::new("cp").arg("-a").arg(cluster.dir()).arg(&copy).status().unwrap().success());

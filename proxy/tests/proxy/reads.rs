@@ -96,9 +96,12 @@ fn the_nearest_replica_answers() {
     let mut client = proxy.client();
     weight(&proxy, &far, "InSync");
     until_it_answers(&proxy, &mut client, &near);
-    let before = [&master, &far].map(|server| reads(&proxy, server));
-    client.ask(&["GET calm"; 50].join("\n"));
-    assert_eq!([&master, &far].map(|server| reads(&proxy, server)), before);
+    // A replica that is late for a probe loses its reads for a moment. By chance alone it would get half of them.
+    until("only the near replica answers", || {
+        let before = [&master, &far].map(|server| reads(&proxy, server));
+        client.ask(&["GET calm"; 50].join("\n"));
+        [&master, &far].map(|server| reads(&proxy, server)) == before
+    });
 }
 
 #[test]

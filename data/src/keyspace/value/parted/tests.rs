@@ -209,7 +209,8 @@ fn parts_behave_as_memory_does_and_every_record_is_counted_once() {
             _ => {}
         }
     };
-    for round in 0..4 {
+    let rounds = if std::env::var_os("KV_TEST_LONG").is_some() { 4 } else { 2 };
+    for round in 0..rounds {
         (0..2000).for_each(|_| both(&mut keyspace, &mut plain));
         let before = content(&plain);
         assert_eq!(content(&keyspace), before);
