@@ -30,10 +30,7 @@ impl Server {
                 Origin::Client(key) => self.clients.get(key).map_or(0, |client| client.db),
                 Origin::Stream { db } => db,
             };
-            if matches!(origin, Origin::Client(_)) {
-                self.make_room_for_values(db, spec, args)?;
-            }
-            self.load_values(db, spec, args)?;
+            self.load_values(db, spec, args, matches!(origin, Origin::Client(_)))?;
         }
         self.keyspace.note_touched(self.tells_events());
         let mut settings = self.settings_for(origin);
@@ -72,7 +69,7 @@ impl Server {
         if is_tiered {
             let client = if let Origin::Client(key) = origin { Some(key) } else { None };
             let rest = self.execution.effects.take_rest().zip(client);
-            result = self.end_reads(db, spec, args, result, rest);
+            result = self.end_reads(db, spec, args, rest).and(result);
         }
         let wait = self.execution.effects.take_wait().filter(|_| !settings.is_part);
         let (before, mut by) = (self.log.offset(), None);

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::command::events::Events;
-use crate::keyspace::Policy;
-use crate::server::{Cause, Server};
+use crate::keyspace::{Keyspace, Policy};
+use crate::server::write_log::Log;
+use crate::server::{Cause, Clients, Server};
 
 /// How many keys are evicted at a time, beyond those that make up for the last writes. The others follow in the next ticks, and
 /// writes continue in between.
@@ -25,10 +26,15 @@ pub(in crate::server) struct Eviction {
     over_since: Option<Instant>,
 }
 
+/// Bytes of the data, and of everything stored beside it: for clients, the backlog and the append-only file.
+pub(super) fn used_memory(keyspace: &Keyspace, clients: &Clients, log: &Log) -> u64 {
+    let clients = clients.totals().normal() + clients.totals().replicas;
+    (keyspace.used_memory() + clients + log.history().backlog.memory() + log.file().buffered()) as u64
+}
+
 impl Server {
-    /// Bytes of the data, and of everything stored beside it: for clients, the backlog and the append-only file.
     pub(crate) fn used_memory(&self) -> u64 {
-        self.counted_memory() + self.uncounted_memory()
+        used_memory(&self.keyspace, &self.clients, &self.log)
     }
 
     /// The part of [`Server::used_memory`] that counts towards `maxmemory`.

@@ -204,6 +204,10 @@ impl LogFile {
         self.rewritten().is_some_and(Aof::walking)
     }
 
+    pub(crate) fn is_rewriting(&self) -> bool {
+        self.rewritten().is_some_and(Aof::is_rewriting)
+    }
+
     /// The memory that a rewrite takes because clients write faster than the disk.
     pub(crate) fn rewrite_excess(&self) -> usize {
         self.rewritten().map_or(0, Aof::rewrite_excess)
@@ -331,7 +335,7 @@ impl Server {
 
     /// Whether the append-only file is being rewritten.
     pub(crate) fn is_rewriting(&self) -> bool {
-        self.log.file.rewritten().is_some_and(Aof::is_rewriting)
+        self.log.file.is_rewriting()
     }
 
     /// `BGREWRITEAOF`. Returns true if the rewrite has begun, and false if it waits for a snapshot.

@@ -12,10 +12,11 @@ use kv_disk::Locator;
 use smallvec::SmallVec;
 
 use super::readers::Readers;
+use super::{Node, Tiering};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, table};
 use crate::keyspace::At;
 use crate::keyspace::tier::Fetch;
-use crate::server::{Blocked, ClientKey, Mailbox, Server, User};
+use crate::server::{Blocked, ClientKey, Mailbox, User};
 
 /// A client's further requests get their values later when those of the first ones take this part of the memory. The reads of all clients
 /// that run at a time have the same limit.
@@ -39,6 +40,11 @@ impl Fetching {
     /// Whether requests are held until their values are there.
     pub(crate) fn holds_requests(self) -> bool {
         self.waits() && self.requests > 0
+    }
+
+    /// Lets the requests run without their values. Returns whether there are any.
+    pub(super) fn release(&mut self) -> bool {
+        std::mem::take(&mut self.requests) > 0
     }
 }
 
@@ -75,70 +81,56 @@ pub(super) fn needed(spec: &'static CommandSpec, args: Args<'_>) -> impl Iterato
     keys.filter(|(_, access)| !matches!(access.need, Need::Overwrite | Need::Metadata)).map(|(at, _)| at)
 }
 
-impl Server {
+impl Tiering {
     /// Brings the values of a command into memory, directly before it runs. Fails if one cannot be read.
-    #[inline(never)]
-    pub(in crate::server) fn load_values(
+    pub(super) fn load_values(
         &mut self,
+        node: &mut Node<'_>,
         db: usize,
         spec: &'static CommandSpec,
         args: Args<'_>,
     ) -> Result<(), CommandError> {
-        self.spill_if_behind();
-        let at = At { db, now: self.clock.unix_ms };
+        self.spill_if_behind(node);
+        let at = At { db, now: node.clock.unix_ms };
         for key in needed(spec, args).map(|at| args.at(at)) {
-            let outcome = self.keyspace.load_value(at, key);
-            let Some(tiering) = &mut self.storage.tiering else { break };
-            if tiering.counts.note_load(&outcome) && spec.flags.contains(Flags::READONLY) {
-                tiering.warming.note(db, key);
+            let outcome = node.keyspace.load_value(at, key);
+            if self.counts.note_load(&outcome) && spec.flags.contains(Flags::READONLY) {
+                self.warming.note(db, key);
             }
             outcome?;
         }
-        self.keyspace.begin_command();
-        self.storage.tiering.iter_mut().for_each(|tiering| tiering.counts.begin_command(&tiering.parts));
+        node.keyspace.begin_command();
+        self.counts.begin_command(&self.parts);
         Ok(())
     }
 
-    /// Called directly after the handler of a command, with its result. If that has lacked a part of a collection, the result is the
-    /// error. `rest` is what its reply still lacks, and for whom.
-    #[inline(never)]
-    pub(in crate::server) fn end_reads(
+    /// Called directly after the handler of a command, and fails if that has lacked a part of a collection. `rest` is what
+    /// its reply still lacks, and for whom.
+    pub(super) fn end_reads(
         &mut self,
+        node: &mut Node<'_>,
         db: usize,
         spec: &CommandSpec,
         args: Args<'_>,
-        result: CommandResult,
         rest: Option<(Box<LongReply>, ClientKey)>,
     ) -> CommandResult {
-        let outcome = self.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
+        let outcome = node.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
         let outcome =
-            outcome.and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(key, rest)));
-        let Some(tiering) = &mut self.storage.tiering else { return result };
-        tiering.counts.end_command(&tiering.parts);
-        let Err(error) = outcome else { return result };
-        tiering.counts.note_error(&error);
-
-        Err(error.into())
-    }
-
-    /// `kv-tiering-all-cold`: spills the values of a command that has run.
-    #[inline(never)]
-    pub(in crate::server) fn spill_if_all_cold(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>) {
-        if self.storage.tiering.as_ref().is_some_and(|tiering| tiering.is_all_cold) {
-            spec.keys.indices(args).for_each(|at| _ = self.keyspace.spill_key(db, args.at(at), true));
-        }
+            outcome.and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
+        self.counts.end_command(&self.parts);
+        Ok(outcome.inspect_err(|error| self.counts.note_error(error))?)
     }
 
     /// Begins to read the cold values of a client's next requests. Returns how many of them may run now. If none, the client is woken
     /// when the values are there.
-    pub(in crate::server) fn fetch_values<'a>(
+    pub(super) fn fetch_values<'a>(
         &mut self,
+        node: &mut Node<'_>,
         key: ClientKey,
         requests: impl ExactSizeIterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
     ) -> usize {
         let count = requests.len();
-        let may_wait = self.storage.loading().is_none() && !self.is_busy() && count > 0;
-        let client = self.clients.get_mut(key).filter(|client| may_wait && client.user != User::Nobody);
+        let client = node.clients.get_mut(key).filter(|client| count > 0 && client.user != User::Nobody);
         let Some(client) = client.filter(|client| client.blocked.is_none()) else { return count };
         if client.fetching.waits() && !client.hung_up {
             client.blocked = Some(Blocked::Pause);
@@ -154,97 +146,40 @@ impl Server {
         }
         // The stream of another node is not held, because changes of role rely on all of it being applied.
         let (id, can_be_held) = (client.id, !client.is_applied() && !client.hung_up);
-        let Wanted { fetches, requests: served, leads_on } = self.cold_values_of(key, requests.take(count));
+        let Wanted { fetches, requests: served, leads_on } = cold_values_of(node, key, requests.take(count));
         if fetches.is_empty() {
             return if served > 0 { served } else { count };
         }
         let left = fetches.len() as u32;
         fetches.into_iter().for_each(|fetch| self.start_fetch(fetch, Some((key, id))));
-        let Some(client) = self.clients.get_mut(key) else { return count };
+        let Some(client) = node.clients.get_mut(key) else { return count };
         client.fetching.left += left;
         if can_be_held {
             (client.fetching.requests, client.blocked) = (served as u8, Some(Blocked::Pause));
             client.fetching.looks_again = leads_on && !is_second;
             return 0;
         }
-        if let Some(Fetches { readers, running }) =
-            self.storage.tiering.as_mut().map(|tiering| &mut tiering.fetches)
-        {
-            readers.prefer(|fetch| {
-                running.get(&fetch.locator()).is_some_and(|waiters| waiters.contains(&(key, id)))
-            });
-        }
-        while self.clients.get(key).is_some_and(|client| client.fetching.waits()) {
-            self.spill_if_behind();
-            self.submit_fetches();
+        let Fetches { readers, running } = &mut self.fetches;
+        readers.prefer(|fetch| {
+            running.get(&fetch.locator()).is_some_and(|waiters| waiters.contains(&(key, id)))
+        });
+        while node.clients.get(key).is_some_and(|client| client.fetching.waits()) {
+            self.spill_if_behind(node);
+            self.submit_fetches(node);
             std::thread::sleep(Duration::from_micros(20));
-            self.accept_fetched();
+            self.accept_fetched(node);
         }
         count
     }
 
-    /// The cold values and parts of the first requests.
-    fn cold_values_of<'a>(
-        &self,
-        key: ClientKey,
-        requests: impl Iterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
-    ) -> Wanted {
-        let (mut wanted, mut served) = (Wanted::default(), 0);
-        let Some(client) = self.clients.get(key).filter(|_| self.keyspace.uses_disk()) else {
-            return wanted;
-        };
-        let (mut db, mut room) =
-            (client.db, self.memory_limit().map_or(u64::MAX, |limit| limit / AHEAD_PART));
-        // Returns whether there is room for more.
-        let mut add = |spec: &'static CommandSpec, args: Args<'_>| {
-            if spec.name == "select" {
-                db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok()).unwrap_or(db);
-            }
-            let before = wanted.fetches.len();
-            for at in needed(spec, args) {
-                let Some(entry) = self.keyspace.peek(At { db, now: self.clock.unix_ms }, args.at(at)) else {
-                    continue;
-                };
-                if let Some(stub) = entry.stub() {
-                    wanted.fetches.extend(self.keyspace.fetch(db, entry.key, stub.locator));
-                } else if entry.value.is_in_parts() {
-                    let missing = parts::missing(&self.keyspace, spec.name, args, at, &entry);
-                    wanted.fetches.extend(missing.fetches);
-                    wanted.leads_on |= missing.leads_on;
-                }
-            }
-            let new = wanted.fetches.iter().skip(before);
-            let bytes = new.map(|fetch| fetch.locator().size() as u64).sum();
-            if self.memory_limit().is_some_and(|limit| bytes > limit / 2) {
-                // The first values would have to leave again before the last ones are there.
-                wanted.fetches.truncate(before);
-            }
-            room = room.saturating_sub(bytes);
-            room > 0
-        };
-        let open = client.session.as_ref().and_then(|session| session.transaction.as_ref());
-        for (spec, words) in requests {
-            served += 1;
-            let Some(spec) = spec else { continue };
-            if let Some(open) = open.filter(|_| spec.name == "exec") {
-                open.commands().all(|(spec, words)| add(spec, Args::new(&words)));
-            }
-            if !add(spec, Args::new(&words)) {
-                break;
-            }
-        }
-        Wanted { requests: served, ..wanted }
-    }
-
     /// Begins to read a cold value.
-    pub(super) fn fetch(&mut self, db: usize, key: &[u8], locator: Locator) {
-        self.keyspace.fetch(db, key, locator).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
+    pub(super) fn fetch(&mut self, node: &Node<'_>, db: usize, key: &[u8], locator: Locator) {
+        node.keyspace.fetch(db, key, locator).into_iter().for_each(|fetch| self.start_fetch(fetch, None));
     }
 
     /// Begins a read, unless it has begun. `waiter` is the key and the id of a client that waits for it.
     pub(super) fn start_fetch(&mut self, fetch: Fetch, waiter: Option<(ClientKey, u64)>) {
-        let Some(tiering) = &mut self.storage.tiering else { return };
-        let Fetches { readers, running } = &mut tiering.fetches;
+        let Fetches { readers, running } = &mut self.fetches;
         let waiters = running.entry(fetch.locator()).or_insert_with(|| {
             readers.add(fetch);
             SmallVec::new()
@@ -253,36 +188,35 @@ impl Server {
     }
 
     /// Passes the reads that were begun to their threads. No tick ends without this.
-    pub(super) fn submit_fetches(&mut self) {
-        let memory = self.memory_limit().map_or(usize::MAX, |limit| (limit / AHEAD_PART) as usize);
-        self.storage.tiering.iter_mut().for_each(|tiering| tiering.fetches.readers.submit(memory));
+    pub(super) fn submit_fetches(&mut self, node: &Node<'_>) {
+        let memory = node.limit.map_or(usize::MAX, |limit| (limit / AHEAD_PART) as usize);
+        self.fetches.readers.submit(memory);
     }
 
     /// Begins to read the value of a key if it is cold, and if few other reads are running.
-    pub(super) fn fetch_if_cold(&mut self, db: usize, key: &[u8]) {
+    pub(super) fn fetch_if_cold(&mut self, node: &Node<'_>, db: usize, key: &[u8]) {
         const FEW: usize = 256;
-        let is_calm = self.storage.tiering.as_ref().is_some_and(|tiering| tiering.fetches.running() < FEW);
+        let is_calm = self.fetches.running() < FEW;
         if let Some(stub) =
-            self.keyspace.peek(At { db, now: 0 }, key).filter(|_| is_calm).and_then(|entry| entry.stub())
+            node.keyspace.peek(At { db, now: 0 }, key).filter(|_| is_calm).and_then(|entry| entry.stub())
         {
-            self.fetch(db, key, stub.locator);
+            self.fetch(node, db, key, stub.locator);
         }
     }
 
     /// Takes the values that were read, and wakes the clients that have all theirs.
-    pub(in crate::server) fn accept_fetched(&mut self) {
-        let Some(tiering) = self.storage.tiering.as_mut().filter(|tiering| tiering.fetches.running() > 0)
-        else {
+    pub(super) fn accept_fetched(&mut self, node: &mut Node<'_>) {
+        if self.fetches.running() == 0 {
             return;
-        };
-        for fetched in tiering.fetches.readers.take() {
-            let waiters = tiering.fetches.running.remove(&fetched.locator()).unwrap_or_default();
+        }
+        for fetched in self.fetches.readers.take() {
+            let waiters = self.fetches.running.remove(&fetched.locator()).unwrap_or_default();
             // The command reads a value that has failed once more, and replies with the error.
-            if self.keyspace.accept(fetched, self.clock.unix_ms).is_ok() && !waiters.is_empty() {
-                tiering.counts.note_fetch();
+            if node.keyspace.accept(fetched, node.clock.unix_ms).is_ok() && !waiters.is_empty() {
+                self.counts.note_fetch();
             }
             for (key, id) in waiters {
-                let Some(client) = self.clients.get_mut(key).filter(|client| client.id == id) else {
+                let Some(client) = node.clients.get_mut(key).filter(|client| client.id == id) else {
                     continue;
                 };
                 client.fetching.left -= 1;
@@ -291,21 +225,61 @@ impl Server {
                     && client.blocked == Some(Blocked::Pause)
                 {
                     client.blocked = None;
-                    self.clients.wake(key);
+                    node.clients.wake(key);
                 }
             }
         }
     }
+}
 
-    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether it was waiting for values.
-    pub(in crate::server) fn end_fetch_wait(&mut self, key: ClientKey) -> bool {
-        let Some(client) = self.clients.get_mut(key) else { return false };
-        client.hung_up = true;
-        let waits =
-            std::mem::take(&mut client.fetching.requests) > 0 && client.blocked == Some(Blocked::Pause);
-        if waits {
-            self.unblock(key);
+/// The cold values and parts of the first requests.
+fn cold_values_of<'a>(
+    node: &Node<'_>,
+    key: ClientKey,
+    requests: impl Iterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
+) -> Wanted {
+    let (mut wanted, mut served) = (Wanted::default(), 0);
+    let Some(client) = node.clients.get(key).filter(|_| node.keyspace.uses_disk()) else {
+        return wanted;
+    };
+    let (mut db, mut room) = (client.db, node.limit.map_or(u64::MAX, |limit| limit / AHEAD_PART));
+    // Returns whether there is room for more.
+    let mut add = |spec: &'static CommandSpec, args: Args<'_>| {
+        if spec.name == "select" {
+            db = args.integer(1).ok().and_then(|db| usize::try_from(db).ok()).unwrap_or(db);
         }
-        waits
+        let before = wanted.fetches.len();
+        for at in needed(spec, args) {
+            let Some(entry) = node.keyspace.peek(At { db, now: node.clock.unix_ms }, args.at(at)) else {
+                continue;
+            };
+            if let Some(stub) = entry.stub() {
+                wanted.fetches.extend(node.keyspace.fetch(db, entry.key, stub.locator));
+            } else if entry.value.is_in_parts() {
+                let missing = parts::missing(node.keyspace, spec.name, args, at, &entry);
+                wanted.fetches.extend(missing.fetches);
+                wanted.leads_on |= missing.leads_on;
+            }
+        }
+        let new = wanted.fetches.iter().skip(before);
+        let bytes = new.map(|fetch| fetch.locator().size() as u64).sum();
+        if node.limit.is_some_and(|limit| bytes > limit / 2) {
+            // The first values would have to leave again before the last ones are there.
+            wanted.fetches.truncate(before);
+        }
+        room = room.saturating_sub(bytes);
+        room > 0
+    };
+    let open = client.session.as_ref().and_then(|session| session.transaction.as_ref());
+    for (spec, words) in requests {
+        served += 1;
+        let Some(spec) = spec else { continue };
+        if let Some(open) = open.filter(|_| spec.name == "exec") {
+            open.commands().all(|(spec, words)| add(spec, Args::new(&words)));
+        }
+        if !add(spec, Args::new(&words)) {
+            break;
+        }
     }
+    Wanted { requests: served, ..wanted }
 }

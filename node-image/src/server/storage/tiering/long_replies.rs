@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use kv_data::command::LongReply;
 
+use super::{Node, Tiering};
 use crate::keyspace::tier::Unreadable;
 use crate::resp::Reply;
-use crate::server::{Client, ClientKey, Kind, Server};
+use crate::server::{Client, ClientKey, Clients, Kind};
 
 /// How many bytes may wait for a client.
 const AHEAD: usize = 128 * 1024;
@@ -24,56 +25,58 @@ impl Client {
     }
 }
 
-impl Server {
+impl Tiering {
     /// Takes the rest of the reply to a client's command.
     ///
     /// # Errors
     /// If it is made at once, and a part cannot be read.
-    pub(super) fn continue_reply(&mut self, key: ClientKey, rest: Box<LongReply>) -> Result<(), Unreadable> {
-        let client = self.clients.get_mut(key).filter(|client| !client.replies.are_muted());
-        let Some((client, tiering)) = client.zip(self.storage.tiering.as_mut()) else { return Ok(()) };
+    pub(super) fn continue_reply(
+        &mut self,
+        node: &mut Node<'_>,
+        key: ClientKey,
+        rest: Box<LongReply>,
+    ) -> Result<(), Unreadable> {
+        let client = node.clients.get_mut(key).filter(|client| !client.replies.are_muted());
+        let Some(client) = client else { return Ok(()) };
         // Transactions and scripts need the whole reply now, and messages must not come in between.
         if client.session.is_some() || !matches!(client.kind, Kind::Normal) {
-            return rest.finish(&mut client.reply(&self.tunables));
+            return rest.finish(&mut client.reply(node.tunables));
         }
         client.rest = Some(rest);
-        tiering.long_replies.push(key);
+        self.long_replies.push(key);
         Ok(())
     }
 
-    pub(super) fn has_replies_to_continue(&self) -> bool {
-        let mut keys = self.storage.tiering.iter().flat_map(|tiering| &tiering.long_replies);
-        keys.any(|key| self.clients.get(*key).is_some_and(Client::takes_more))
+    pub(super) fn has_replies_to_continue(&self, clients: &Clients) -> bool {
+        self.long_replies.iter().any(|key| clients.get(*key).is_some_and(Client::takes_more))
     }
 
-    /// The work of one tick.
-    pub(super) fn continue_replies(&mut self) {
-        let Some(tiering) = self.storage.tiering.as_mut().filter(|tiering| !tiering.long_replies.is_empty())
-        else {
-            return;
-        };
-        tiering.long_replies.retain(|key| self.clients.get(*key).is_some_and(|client| client.rest.is_some()));
-        for key in tiering.long_replies.clone() {
+    /// The work of one tick. Returns the clients that take nothing, and are to be closed.
+    pub(super) fn continue_replies(&mut self, node: &mut Node<'_>) -> Vec<ClientKey> {
+        self.long_replies.retain(|key| node.clients.get(*key).is_some_and(|client| client.rest.is_some()));
+        let mut stalled = Vec::new();
+        for key in self.long_replies.clone() {
             let began = Instant::now();
-            if self
+            if node
                 .clients
                 .get(key)
-                .is_some_and(|client| began.saturating_duration_since(client.active) > STALLED)
+                .is_some_and(|client| began.saturating_duration_since(client.active) <= STALLED)
             {
-                self.close_unread(key);
+                self.add_to_reply(node, key, |client| client.takes_more() && began.elapsed() < SLICE);
+            } else if !stalled.contains(&key) {
+                stalled.push(key);
             }
-            self.add_to_reply(key, |client| client.takes_more() && began.elapsed() < SLICE);
         }
+        stalled
     }
 
-    /// Completes the client's long reply, because something else must follow it.
-    #[cold]
-    pub(in crate::server) fn finish_reply(&mut self, key: ClientKey) {
-        self.add_to_reply(key, |_| true);
-    }
-
-    fn add_to_reply(&mut self, key: ClientKey, goes_on: impl Fn(&Client) -> bool) {
-        let Some(client) = self.clients.get_mut(key).filter(|client| goes_on(client)) else { return };
+    pub(super) fn add_to_reply(
+        &mut self,
+        node: &mut Node<'_>,
+        key: ClientKey,
+        goes_on: impl Fn(&Client) -> bool,
+    ) {
+        let Some(client) = node.clients.get_mut(key).filter(|client| goes_on(client)) else { return };
         let (start, mut outcome) = (client.output.len(), Ok(true));
         while let Some(rest) = &mut client.rest {
             outcome = rest.step(&mut Reply::new(&mut client.output, client.protocol));
@@ -86,14 +89,14 @@ impl Server {
             // The head has promised more elements, so the connection is of no further use.
             Reply::new(&mut client.output, client.protocol).error(format!("ERR {error}"));
             client.closing = true;
-            self.storage.tiering.iter_mut().for_each(|tiering| tiering.counts.note_error(error));
+            self.counts.note_error(error);
         }
         // The head of the reply waits for other nodes, if anything must.
         client.note_plain(start);
-        client.active = self.clock.instant;
-        self.clients.queue_write(key);
+        client.active = node.clock.instant;
+        node.clients.queue_write(key);
         if outcome == Ok(false) {
-            self.clients.wake(key);
+            node.clients.wake(key);
         }
     }
 }

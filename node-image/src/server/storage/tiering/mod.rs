@@ -1,7 +1,8 @@
 //! `kv-tiering`: values that are seldom used lie on the disk. This module decides when they go and come. How they are kept is in
-//! `keyspace/tier` of kv-data.
+//! `keyspace/tier` of kv-data. Only `hooks` sees the server.
 
 mod fetching;
+mod hooks;
 mod long_replies;
 mod many_values;
 mod pressure;
@@ -13,7 +14,7 @@ mod upkeep;
 mod volume;
 mod warming;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use kv_core::directive::Settings;
@@ -23,12 +24,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub(crate) use fetching::Fetching;
 pub(crate) use warming::WARM;
 
+use super::eviction::used_memory;
+use crate::config::Tunables;
+use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{Parts, Tier};
-use crate::server::{ClientKey, Server};
+use crate::server::write_log::Log;
+use crate::server::{ClientKey, Clients, Clock, Mailbox};
 use crate::warning;
-
-/// The folder of the segments, in `dir`.
-const FOLDER: &str = "values";
 
 /// The state of a node that has, or may have, values on disk.
 pub(crate) struct Tiering {
@@ -49,42 +51,37 @@ pub(crate) struct Tiering {
     long_replies: Vec<ClientKey>,
 }
 
-/// Why `kv-tiering` cannot be changed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TieringError {
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    #[error("the data take {data} bytes, and do not fit maxmemory: raise it, or delete keys")]
-    TooLarge { data: u64 },
+/// All that tiering gets of the node.
+struct Node<'a> {
+    keyspace: &'a mut Keyspace,
+    clients: &'a mut Clients,
+    log: &'a Log,
+    tunables: &'a Tunables,
+    clock: &'a Clock,
+    /// The limit of memory that is in force.
+    limit: Option<u64>,
+    /// The process has no room for data beyond that limit.
+    is_heap_crowded: bool,
+    /// Whether writes can be refused. A replica cannot refuse its master's data, and no node those of its own files.
+    may_refuse: bool,
 }
 
-impl Server {
-    pub(super) fn values_dir(&self) -> PathBuf {
-        self.config.dir().join(FOLDER)
+impl Node<'_> {
+    fn used_memory(&self) -> u64 {
+        used_memory(self.keyspace, self.clients, self.log)
     }
+}
 
-    /// Opens the folder of values at the start. The files may name values in it even if tiering is off.
-    pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
-        let is_on = self.config.settings.bool("kv-tiering");
-        if is_on || std::fs::read_dir(self.values_dir()).is_ok_and(|mut entries| entries.next().is_some()) {
-            match self.open_tiering() {
-                Err(OpenError::Taken(_)) if !is_on => {}
-                other => other?,
-            }
-        }
-        self.retune_tiering();
-        Ok(())
-    }
-
-    fn open_tiering(&mut self) -> Result<(), OpenError> {
+impl Tiering {
+    fn open(dir: &Path, mailbox: Mailbox) -> Result<Self, OpenError> {
         // Each segment takes a descriptor.
         let most = getrlimit(Resource::Nofile).maximum;
         if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
             warning!("Cannot raise the limit of open files for the values on disk: {error}");
         }
-        let mailbox = self.mailbox();
-        let store = Store::open(&self.values_dir(), move || mailbox.wake())?;
-        self.storage.tiering = Some(Box::new(Tiering {
+        let for_store = mailbox.clone();
+        let store = Store::open(dir, move || for_store.wake())?;
+        Ok(Self {
             parts: Parts::new(Arc::clone(&store)),
             long_replies: Vec::new(),
             store,
@@ -93,56 +90,23 @@ impl Server {
             room: room::Room::default(),
             slowdown: slowdown::Slowdown::default(),
             throttles_streams: false,
-            fetches: fetching::Fetches::new(self.mailbox()),
+            fetches: fetching::Fetches::new(mailbox),
             upkeep: upkeep::Upkeep::default(),
             warming: warming::Warming::default(),
             counts: report::Counts::default(),
-        }));
-        Ok(())
+        })
     }
 
-    /// Takes the steps of a change of `kv-tiering` that can fail.
-    pub(crate) fn prepare_tiering(&mut self, wanted: &Settings) -> Result<(), TieringError> {
-        let (data, max) =
-            (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
-        match (wanted.bool("kv-tiering"), self.storage.tiering.is_some()) {
-            (true, false) => Ok(self.open_tiering()?),
-            (false, true) if max > 0 && data > room::target(max) && self.keyspace.uses_disk() => {
-                Err(TieringError::TooLarge { data })
-            }
-            _ => Ok(()),
-        }
+    fn retune(&mut self, settings: &Settings) {
+        self.is_on = settings.bool("kv-tiering");
+        self.is_all_cold = self.is_on && settings.bool("kv-tiering-all-cold");
+        self.parts.set_all_cold(self.is_all_cold);
+        self.room.given_volume = Some(settings.number("kv-tiering-volume-size")).filter(|bytes| *bytes > 0);
     }
 
-    /// Applies changed directives.
-    pub(in crate::server) fn retune_tiering(&mut self) {
-        let Some(tiering) = &mut self.storage.tiering else { return };
-        // A snapshot that began without the disk could not read from it.
-        let is_known = self.keyspace.tier().is_some();
-        tiering.is_on = self.config.settings.bool("kv-tiering");
-        tiering.is_all_cold = tiering.is_on && self.config.settings.bool("kv-tiering-all-cold");
-        tiering.parts.set_all_cold(tiering.is_all_cold);
-        if let Some(tier) = self.tier().filter(|_| is_known || !self.is_walking()) {
-            self.keyspace.set_tier(tier);
-        }
-        self.measure_disk();
-    }
-
-    /// The disk for a keyspace of this node.
-    pub(in crate::server) fn tier(&self) -> Option<Tier> {
-        let tiering = self.storage.tiering.as_ref()?;
-        let budget = self.memory_limit().filter(|_| tiering.is_on).map(|limit| room::target(limit) as usize);
-        Some(Tier { store: Arc::clone(&tiering.store), budget, parts: Arc::clone(&tiering.parts) })
-    }
-
-    /// Whether the node has, or may have, values on disk.
-    #[inline(always)]
-    pub(in crate::server) fn is_tiered(&self) -> bool {
-        self.storage.tiering.is_some()
-    }
-
-    /// Whether `kv-tiering` is on.
-    pub(in crate::server) fn spills(&self) -> bool {
-        self.storage.tiering.as_ref().is_some_and(|tiering| tiering.is_on)
+    /// The disk for a keyspace of a node with this limit of memory.
+    fn tier(&self, limit: Option<u64>) -> Tier {
+        let budget = limit.filter(|_| self.is_on).map(|limit| room::target(limit) as usize);
+        Tier { store: Arc::clone(&self.store), budget, parts: Arc::clone(&self.parts) }
     }
 }

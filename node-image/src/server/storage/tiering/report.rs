@@ -1,10 +1,13 @@
 //! What `INFO`, the metrics and the operator learn of the values on disk.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
+use super::Tiering;
 use crate::health::Metric;
+use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{Parts, Unreadable};
-use crate::server::Server;
+use crate::server::Clients;
 use crate::warning;
 
 #[derive(Debug, Default)]
@@ -61,26 +64,25 @@ impl Counts {
 /// A figure: its field in `INFO`, its metric, the metric's help, and its value.
 type Figure = (&'static str, &'static str, &'static str, u64);
 
-impl Server {
-    fn tiering_figures(&self) -> Vec<Figure> {
-        let Some(tiering) = &self.storage.tiering else { return Vec::new() };
-        let (space, counts) = (tiering.store.space(), &tiering.counts);
-        let waiting = match tiering.fetches.running() {
+impl Tiering {
+    fn figures(&self, keyspace: &Keyspace, clients: &Clients) -> Vec<Figure> {
+        let (space, counts) = (self.store.space(), &self.counts);
+        let waiting = match self.fetches.running() {
             0 => 0,
-            _ => self.clients.iter().filter(|(_, client)| client.fetching.waits()).count(),
+            _ => clients.iter().filter(|(_, client)| client.fetching.waits()).count(),
         };
         vec![
             (
                 "cold_keys",
                 "kv_tiering_cold_keys",
                 "Keys whose values are only on disk.",
-                self.keyspace.cold().keys as u64,
+                keyspace.cold().keys as u64,
             ),
             (
                 "keys_in_parts",
                 "kv_tiering_keys_in_parts",
                 "Collections that are kept in parts.",
-                self.keyspace.cold().in_parts as u64,
+                keyspace.cold().in_parts as u64,
             ),
             ("cold_bytes", "kv_tiering_cold_bytes", "Bytes of the live values on disk.", space.live),
             (
@@ -93,7 +95,7 @@ impl Server {
                 "disk_limit_bytes",
                 "kv_tiering_disk_limit_bytes",
                 "The most bytes of live values on disk.",
-                tiering.room.disk_limit,
+                self.room.disk_limit,
             ),
             (
                 "waiting_clients",
@@ -105,13 +107,13 @@ impl Server {
                 "pending_bytes",
                 "kv_tiering_pending_bytes",
                 "Bytes that wait in memory for the disk.",
-                tiering.store.live_and_pending().1,
+                self.store.live_and_pending().1,
             ),
             (
                 "delayed_write_rate",
                 "kv_tiering_delayed_write_rate",
                 "The bytes in a second to which writes are slowed for compaction; 0 if they are not.",
-                tiering.slowdown.rate.unwrap_or(0),
+                self.slowdown.rate.unwrap_or(0),
             ),
             ("reads", "kv_tiering_reads_total", "Values that commands needed from the disk.", counts.reads),
             ("hits", "kv_tiering_hits_total", "Values that commands found in memory.", counts.hits),
@@ -131,7 +133,7 @@ impl Server {
                 "written_bytes",
                 "kv_tiering_written_bytes_total",
                 "Bytes appended to segments.",
-                tiering.store.appended(),
+                self.store.appended(),
             ),
             (
                 "compacted_bytes",
@@ -142,34 +144,24 @@ impl Server {
         ]
     }
 
-    /// Writes the lines of `INFO tiering`.
-    pub(crate) fn describe_tiering(&self, text: &mut String) {
-        let _ = write!(text, "tiering_enabled:{}\r\n", u8::from(self.spills()));
-        self.tiering_figures()
-            .iter()
-            .for_each(|(name, .., value)| _ = write!(text, "tiering_{name}:{value}\r\n"));
-        if let Some(tiering) = &self.storage.tiering {
-            let _ = write!(text, "tiering_last_error:{}\r\n", tiering.counts.last_error);
+    /// Writes lines of `INFO tiering`.
+    pub(super) fn describe(&self, keyspace: &Keyspace, clients: &Clients, text: &mut String) {
+        for (name, .., value) in self.figures(keyspace, clients) {
+            let _ = write!(text, "tiering_{name}:{value}\r\n");
         }
+        let _ = write!(text, "tiering_last_error:{}\r\n", self.counts.last_error);
     }
 
-    pub(in crate::server) fn tiering_metrics(&self) -> impl Iterator<Item = Metric> {
-        self.tiering_figures().into_iter().map(|(_, name, help, value)| {
+    pub(super) fn metrics(&self, keyspace: &Keyspace, clients: &Clients) -> impl Iterator<Item = Metric> {
+        self.figures(keyspace, clients).into_iter().map(|(_, name, help, value)| {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
             Metric { name, kind, help, labels: Vec::new(), value: value as f64 }
         })
     }
 
-    /// Why this node should not be a master, though it takes writes.
-    pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
-        let (why, _) = self.storage.tiering.as_ref()?.store.damage()?;
+    /// What is wrong, if a value has been unreadable for at least this time.
+    pub(super) fn damage(&self, least: Duration) -> Option<String> {
+        let (why, _) = self.store.damage().filter(|(_, age)| *age >= least)?;
         Some(format!("A value cannot be read from the disk: {why}"))
-    }
-
-    /// The bytes of data that the node can hold; 0 for no limit.
-    pub(in crate::server) fn capacity(&self) -> u64 {
-        let tiering =
-            self.storage.tiering.as_ref().filter(|tiering| tiering.is_on && self.tunables.maxmemory > 0);
-        self.tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)
     }
 }

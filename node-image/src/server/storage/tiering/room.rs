@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::volume::Volume;
-use crate::keyspace::Policy;
+use super::{Node, Tiering};
 use crate::keyspace::tier::{Spilling, Swept};
-use crate::server::Server;
+use crate::keyspace::{Keyspace, Policy};
+use crate::server::write_log::LogFile;
 
 /// Values begin to leave this part below the limit. Half of it is for those that wait for the disk.
 const HEADROOM_PART: u64 = 16;
@@ -32,145 +33,127 @@ pub(super) struct Room {
     /// The least memory of the data since then. What has come on top of it is worth another round.
     exhausted_at: u64,
     /// More values should leave, and can.
-    is_unfinished: bool,
+    pub(super) is_unfinished: bool,
     /// Memory is full until the disk has taken more.
     pub(super) awaits_disk: bool,
     /// The live values have reached `disk_limit`.
     is_disk_full: bool,
     /// Garbage fills the volume, and is being removed. What is left of the volume is for that, so writes wait.
     pub(super) is_crowded: bool,
+    /// `kv-tiering-volume-size`
+    pub(super) given_volume: Option<u64>,
     /// The bytes that the files may take, and the part of it for live values.
     pub(super) volume: u64,
     pub(super) disk_limit: u64,
     pub(super) write_error: Option<String>,
 }
 
-impl Server {
+impl Tiering {
     /// Finds out how much the files may take.
-    pub(super) fn measure_disk(&mut self) {
+    pub(super) fn measure_disk(&mut self, node: &Node<'_>, is_saving: bool) {
         // An unfinished base or snapshot would count as the file of another program, and lower the limit of values.
-        let is_writing = self.is_rewriting() || self.is_saving();
-        let Some(tiering) = &mut self.storage.tiering else { return };
-        let own = tiering.store.space().files + self.log.file().size();
-        let there = tiering.store.free_bytes().map_or(u64::MAX, |free| free + own);
-        let there = if is_writing { there.max(tiering.room.volume) } else { there };
-        let given = Some(self.config.settings.number("kv-tiering-volume-size")).filter(|bytes| *bytes > 0);
-        tiering.room.volume = given.map_or(there, |given| given.min(there));
-        let disk_limit = self.volume().live_limit();
-        self.storage.tiering.iter_mut().for_each(|tiering| tiering.room.disk_limit = disk_limit);
+        let is_writing = node.log.file().is_rewriting() || is_saving;
+        let own = self.store.space().files + node.log.file().size();
+        let there = self.store.free_bytes().map_or(u64::MAX, |free| free + own);
+        let there = if is_writing { there.max(self.room.volume) } else { there };
+        self.room.volume = self.room.given_volume.map_or(there, |given| given.min(there));
+        self.room.disk_limit = self.volume(node).live_limit();
     }
 
     /// The figures of the volume, with the size that it had when it was last measured.
-    pub(super) fn volume(&self) -> Volume {
-        let Some(tiering) = &self.storage.tiering else { return Volume::default() };
-        let (space, file) = (tiering.store.space(), self.log.file());
+    pub(super) fn volume(&self, node: &Node<'_>) -> Volume {
+        let (space, file) = (self.store.space(), node.log.file());
         // Compaction leaves garbage of up to a sixth.
         let garbage = space.files.saturating_sub(space.kept + space.live + space.live / 6);
-        let (size, taken) = (tiering.room.volume, space.files + file.size());
+        let (size, taken) = (self.room.volume, space.files + file.size());
         let volume = Volume { size, taken, garbage, ..Volume::default() };
         if !file.is_open() {
             return volume;
         }
         // A base has about what is in memory. A file can be far larger without having grown, for example after a restart.
-        let base = self.keyspace.used_memory() as u64;
+        let base = node.keyspace.used_memory() as u64;
         let excess = if file.growth() > 0 { file.size().saturating_sub(base) } else { 0 };
         Volume { base, gain: space.kept + file.growth().max(excess), ..volume }
     }
 
     /// Whether a copy of `bytes` fits on the volume beside the present files.
-    pub(in crate::server) fn has_disk_for(&self, bytes: u64) -> bool {
-        self.storage.tiering.as_ref().is_none_or(|tiering| {
-            tiering.store.space().files + self.log.file().size() + bytes + bytes / 4 <= tiering.room.volume
-        })
+    pub(super) fn has_disk_for(&self, file: &LogFile, bytes: u64) -> bool {
+        self.store.space().files + file.size() + bytes + bytes / 4 <= self.room.volume
     }
 
     /// Whether memory above the limit will be freed without an eviction.
-    #[cold]
-    pub(in crate::server) fn can_spill(&self) -> bool {
-        self.storage.tiering.as_ref().is_some_and(|tiering| {
-            let room = &tiering.room;
-            let may_write = tiering.is_on && !room.is_disk_full && room.write_error.is_none();
-            !room.is_exhausted && (may_write || room.is_unfinished)
-        })
+    pub(super) fn can_spill(&self) -> bool {
+        let room = &self.room;
+        let may_write = self.is_on && !room.is_disk_full && room.write_error.is_none();
+        !room.is_exhausted && (may_write || room.is_unfinished)
     }
 
     /// Evicts a value that is too large to be spilled, if such values fill the memory. Otherwise thousands of cold keys would go for each.
-    pub(in crate::server) fn evict_oversized(&mut self, policy: Policy) -> Option<(usize, Box<[u8]>)> {
-        let room = &mut self.storage.tiering.as_mut().filter(|tiering| tiering.room.is_exhausted)?.room;
-        self.keyspace.evict_oversized(&mut room.spilling, policy).inspect(|_| room.is_exhausted = false)
-    }
-
-    pub(super) fn is_spilling(&self) -> bool {
-        self.storage.tiering.as_ref().is_some_and(|tiering| tiering.room.is_unfinished)
-    }
-
-    /// Why the disk takes no values at present.
-    #[inline]
-    pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
-        self.storage.tiering.as_ref()?.room.write_error.as_deref()
+    pub(super) fn evict_oversized(
+        &mut self,
+        keyspace: &mut Keyspace,
+        policy: Policy,
+    ) -> Option<(usize, Box<[u8]>)> {
+        let room = Some(&mut self.room).filter(|room| room.is_exhausted)?;
+        keyspace.evict_oversized(&mut room.spilling, policy).inspect(|_| room.is_exhausted = false)
     }
 
     /// Before a command: spills values if the background has not kept up.
-    #[inline(never)]
-    pub(in crate::server) fn spill_if_behind(&mut self) {
-        let is_behind = |limit: u64| self.used_memory() > target(limit) + limit / BEHIND_PART;
-        if self.memory_limit().is_some_and(is_behind) {
-            self.spill(false);
+    pub(super) fn spill_if_behind(&mut self, node: &mut Node<'_>) {
+        let is_behind = |limit: u64| node.used_memory() > target(limit) + limit / BEHIND_PART;
+        if node.limit.is_some_and(is_behind) {
+            self.spill(node, false);
         }
     }
 
     /// Spills values for a moment, and for longer while the memory is far beyond its limit. With `retries` it also looks for
     /// values when the last round has found none.
-    pub(super) fn spill(&mut self, retries: bool) {
-        self.spill_for(0, retries);
+    pub(super) fn spill(&mut self, node: &mut Node<'_>, retries: bool) {
+        self.spill_for(node, 0, retries);
     }
 
-    /// Like [`Server::spill`], as if `coming` more bytes were used.
-    pub(super) fn spill_for(&mut self, coming: u64, retries: bool) {
-        let (began, limit) = (Instant::now(), self.memory_limit());
-        // A replica cannot refuse its master's data, and no node those of its own files.
-        let may_refuse = self.replication.link().is_none() && self.storage.loading().is_none();
-        let Some(limit) = limit.filter(|_| self.keyspace.tier().is_some()) else {
-            let rooms = self.storage.tiering.iter_mut().map(|tiering| &mut tiering.room);
-            return rooms.for_each(|room| (room.is_unfinished, room.awaits_disk) = (false, false));
+    /// Like [`Self::spill`], as if `coming` more bytes were used.
+    pub(super) fn spill_for(&mut self, node: &mut Node<'_>, coming: u64, retries: bool) {
+        let began = Instant::now();
+        let Some(limit) = node.limit.filter(|_| node.keyspace.tier().is_some()) else {
+            return (self.room.is_unfinished, self.room.awaits_disk) = (false, false);
         };
         let mut used_at_round = u64::MAX;
         for step in 0.. {
-            let (used, now) = (self.used_memory() + coming, self.clock.unix_ms);
-            let Some(tiering) = &mut self.storage.tiering else { return };
-            let (room, (live, pending)) = (&mut tiering.room, tiering.store.live_and_pending());
-            room.is_disk_full = live >= room.disk_limit && may_refuse;
+            let (used, now) = (node.used_memory() + coming, node.clock.unix_ms);
+            let (room, (live, pending)) = (&mut self.room, self.store.live_and_pending());
+            room.is_disk_full = live >= room.disk_limit && node.may_refuse;
             (room.is_unfinished, room.awaits_disk) = (false, false);
             if room.is_exhausted {
-                let data = self.keyspace.used_memory() as u64;
+                let data = node.keyspace.used_memory() as u64;
                 room.exhausted_at = room.exhausted_at.min(data);
                 room.is_exhausted = used > target(limit) && data <= room.exhausted_at + limit / REGROWN_PART;
             }
             if used <= target(limit) || (room.is_exhausted && !retries) {
                 return;
             }
-            let allowance = if self.storage.compaction.is_crowded { 0 } else { limit / HEADROOM_PART };
+            let allowance = if node.is_heap_crowded { 0 } else { limit / HEADROOM_PART };
             let (most_pending, is_far) = (limit / HEADROOM_PART / 2, used > limit + allowance);
-            let mut may_write = tiering.is_on && !room.is_disk_full && room.write_error.is_none();
+            let mut may_write = self.is_on && !room.is_disk_full && room.write_error.is_none();
             if may_write && room.is_crowded && !is_far {
                 (room.awaits_disk, may_write) = (used > limit - most_pending, false);
             } else if may_write && pending >= most_pending {
                 room.awaits_disk = used > limit - most_pending;
                 // Neither a script nor the stream of a parent can be held.
-                let has_room = is_far && tiering.store.wait(most_pending / 2).is_ok();
+                let has_room = is_far && self.store.wait(most_pending / 2).is_ok();
                 if !has_room {
-                    let _ = tiering.store.has_synced(tiering.store.appended()); // so the writing begins at once
+                    let _ = self.store.has_synced(self.store.appended()); // so the writing begins at once
                 }
                 may_write = has_room;
             }
-            if !may_write && (self.keyspace.cold().clean_bytes as u64) < limit / HEADROOM_PART / 2 {
+            if !may_write && (node.keyspace.cold().clean_bytes as u64) < limit / HEADROOM_PART / 2 {
                 return;
             }
             if step > 0 && !is_far && began.elapsed() > SLICE {
                 room.is_unfinished = !room.is_exhausted;
                 return;
             }
-            match self.keyspace.spill(&mut room.spilling, limit as usize, may_write, now) {
+            match node.keyspace.spill(&mut room.spilling, limit as usize, may_write, now) {
                 Swept::Partly if room.is_exhausted && began.elapsed() > 10 * SLICE => return,
                 Swept::Partly => {}
                 // What is left may be held by a snapshot or a slot move.
@@ -178,7 +161,7 @@ impl Server {
                 Swept::Round => (room.is_exhausted, used_at_round) = (false, used),
                 Swept::Exhausted => {
                     return (room.is_exhausted, room.exhausted_at) =
-                        (true, self.keyspace.used_memory() as u64);
+                        (true, node.keyspace.used_memory() as u64);
                 }
             }
         }

@@ -5,11 +5,12 @@
 
 use foldhash::HashSet;
 
+use super::{Node, Tiering};
 use crate::command::Args;
 use crate::keyspace::At;
 use crate::replication::FeedState;
 use crate::resp::encode;
-use crate::server::{Client, Server};
+use crate::server::Client;
 
 /// The name of the pair in an acknowledgement, and of the message.
 pub(crate) const WARM: &str = "KV-WARM";
@@ -40,41 +41,42 @@ impl Warming {
     }
 }
 
-impl Server {
+impl Tiering {
     /// Sends the noted keys if that is due. It follows the feeding of replicas, which leaves them at the end of a command.
-    pub(in crate::server) fn send_warm_keys(&mut self) {
-        let is_busy = self.is_busy();
-        let tiering = self.storage.tiering.as_mut().filter(|tiering| tiering.warming.is_due && !is_busy);
-        let Some(warming) = tiering.map(|tiering| &mut tiering.warming) else { return };
-        let mut asking = self.clients.replicas().to_vec();
-        asking.retain(|key| self.clients.get(*key).is_some_and(|client| client.keeps_warm));
+    pub(super) fn send_warm_keys(&mut self, node: &mut Node<'_>) {
+        let warming = &mut self.warming;
+        if !warming.is_due {
+            return;
+        }
+        let mut asking = node.clients.replicas().to_vec();
+        asking.retain(|key| node.clients.get(*key).is_some_and(|client| client.keeps_warm));
         (warming.is_due, warming.left) = (false, if asking.is_empty() { 0 } else { KEYS });
         let keys: Vec<_> = warming.keys.drain().map(|(db, key)| (db.to_string(), key)).collect();
         let pairs = keys.iter().flat_map(|(db, key)| [db.as_bytes(), key]);
         let words: Vec<&[u8]> = std::iter::once(WARM.as_bytes()).chain(pairs).collect();
-        let end = self.log.history().backlog.end();
+        let end = node.log.history().backlog.end();
         let has_all = |client: &&mut Client| {
             client.pending() == 0
                 && client.feed().is_some_and(|feed| feed.state == FeedState::Online && feed.position == end)
         };
         for key in asking.into_iter().filter(|_| !keys.is_empty()) {
-            if let Some(client) = self.clients.get_mut(key).filter(has_all) {
+            if let Some(client) = node.clients.get_mut(key).filter(has_all) {
                 encode(&mut client.output, &words);
-                self.clients.queue_write(key);
+                node.clients.queue_write(key);
             }
         }
     }
 
     /// Takes the parent's message, and passes its keys on.
-    pub(in crate::server) fn warm_keys(&mut self, args: Args<'_>) {
+    pub(super) fn warm_keys(&mut self, node: &mut Node<'_>, args: Args<'_>) {
         for index in (1..args.len().saturating_sub(1)).step_by(2) {
             let Some(db) = args.integer(index).ok().and_then(|db| usize::try_from(db).ok()) else { continue };
             let key = args.at(index + 1);
-            if self.keyspace.peek(At { db, now: self.clock.unix_ms }, key).is_some() {
-                self.keyspace.use_key(At { db, now: self.clock.unix_ms }, key);
-                self.fetch_if_cold(db, key);
+            if node.keyspace.peek(At { db, now: node.clock.unix_ms }, key).is_some() {
+                node.keyspace.use_key(At { db, now: node.clock.unix_ms }, key);
+                self.fetch_if_cold(node, db, key);
             }
-            self.storage.tiering.iter_mut().for_each(|tiering| tiering.warming.note(db, key));
+            self.warming.note(db, key);
         }
     }
 }

@@ -1,0 +1,398 @@
+//! Where the server calls [`Tiering`], and what it does for it. Without tiering these calls have no effect.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kv_core::directive::Settings;
+use kv_data::command::LongReply;
+use kv_disk::OpenError;
+use smallvec::SmallVec;
+
+use super::upkeep::Snapshots;
+use super::{Node, Tiering, room};
+use crate::command::{Args, CommandResult, CommandSpec};
+use crate::health::Metric;
+use crate::keyspace::Policy;
+use crate::keyspace::tier::Tier;
+use crate::server::{Blocked, ClientKey, Server};
+use crate::warning;
+
+/// The folder of the segments, in `dir`.
+const FOLDER: &str = "values";
+
+/// For how long a record must be unreadable before a replica gives up its data.
+const LASTING: Duration = Duration::from_secs(3);
+
+/// What replicas lack may take this part of the memory.
+const REPLICAS_PART: u64 = 4;
+
+/// Why `kv-tiering` cannot be changed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TieringError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error("the data take {data} bytes, and do not fit maxmemory: raise it, or delete keys")]
+    TooLarge { data: u64 },
+}
+
+/// The start, and directives.
+impl Server {
+    #[inline(always)]
+    fn tiering(&self) -> Option<&Tiering> {
+        self.storage.tiering.as_deref()
+    }
+
+    #[inline(always)]
+    fn with_tiering<R>(&mut self, work: impl FnOnce(&mut Tiering, &mut Node<'_>) -> R) -> Option<R> {
+        let node = &mut Node {
+            limit: self.memory_limit(),
+            is_heap_crowded: self.storage.compaction.is_crowded,
+            may_refuse: self.replication.link().is_none() && self.storage.loading().is_none(),
+            keyspace: &mut self.keyspace,
+            clients: &mut self.clients,
+            log: &self.log,
+            tunables: &self.tunables,
+            clock: &self.clock,
+        };
+        Some(work(self.storage.tiering.as_deref_mut()?, node))
+    }
+
+    fn values_dir(&self) -> PathBuf {
+        self.config.dir().join(FOLDER)
+    }
+
+    /// Opens the folder of values at the start. The files may name values in it even if tiering is off.
+    pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
+        let is_on = self.config.settings.bool("kv-tiering");
+        if is_on || std::fs::read_dir(self.values_dir()).is_ok_and(|mut entries| entries.next().is_some()) {
+            match self.open_tiering() {
+                Err(OpenError::Taken(_)) if !is_on => {}
+                other => other?,
+            }
+        }
+        self.retune_tiering();
+        Ok(())
+    }
+
+    fn open_tiering(&mut self) -> Result<(), OpenError> {
+        self.storage.tiering = Some(Box::new(Tiering::open(&self.values_dir(), self.mailbox())?));
+        Ok(())
+    }
+
+    /// Takes the steps of a change of `kv-tiering` that can fail.
+    pub(crate) fn prepare_tiering(&mut self, wanted: &Settings) -> Result<(), TieringError> {
+        let (data, max) =
+            (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
+        match (wanted.bool("kv-tiering"), self.storage.tiering.is_some()) {
+            (true, false) => Ok(self.open_tiering()?),
+            (false, true) if max > 0 && data > room::target(max) && self.keyspace.uses_disk() => {
+                Err(TieringError::TooLarge { data })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies changed directives.
+    pub(in crate::server) fn retune_tiering(&mut self) {
+        let Some(tiering) = &mut self.storage.tiering else { return };
+        tiering.retune(&self.config.settings);
+        // A snapshot that began without the disk could not read from it.
+        if let Some(tier) = self.tier().filter(|_| self.keyspace.tier().is_some() || !self.is_walking()) {
+            self.keyspace.set_tier(tier);
+        }
+        let is_saving = self.is_saving();
+        self.with_tiering(|tiering, node| tiering.measure_disk(node, is_saving));
+    }
+}
+
+/// Requests.
+impl Server {
+    /// See [`Tiering::fetch_values`].
+    pub(in crate::server) fn fetch_values<'a>(
+        &mut self,
+        key: ClientKey,
+        requests: impl ExactSizeIterator<Item = (Option<&'static CommandSpec>, SmallVec<[&'a [u8]; 8]>)>,
+    ) -> usize {
+        let count = requests.len();
+        if self.storage.loading().is_some() || self.is_busy() {
+            return count;
+        }
+        self.with_tiering(|tiering, node| tiering.fetch_values(node, key, requests)).unwrap_or(count)
+    }
+
+    /// Lets the requests of a client that has stopped sending run without further waits. Returns whether it was waiting for values.
+    pub(in crate::server) fn end_fetch_wait(&mut self, key: ClientKey) -> bool {
+        let Some(client) = self.clients.get_mut(key) else { return false };
+        client.hung_up = true;
+        let waits = client.fetching.release() && client.blocked == Some(Blocked::Pause);
+        if waits {
+            self.unblock(key);
+        }
+        waits
+    }
+
+    /// Called directly before the handler of a command. Only a client's command is refused for the size of its values.
+    #[inline(never)]
+    pub(in crate::server) fn load_values(
+        &mut self,
+        db: usize,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        is_of_client: bool,
+    ) -> CommandResult {
+        let loaded = self.with_tiering(|tiering, node| {
+            if is_of_client {
+                tiering.make_room_for_values(node, db, spec, args)?;
+            }
+            tiering.load_values(node, db, spec, args)
+        });
+        loaded.unwrap_or(Ok(()))
+    }
+
+    /// See [`Tiering::end_reads`].
+    #[inline(never)]
+    pub(in crate::server) fn end_reads(
+        &mut self,
+        db: usize,
+        spec: &CommandSpec,
+        args: Args<'_>,
+        rest: Option<(Box<LongReply>, ClientKey)>,
+    ) -> CommandResult {
+        self.with_tiering(|tiering, node| tiering.end_reads(node, db, spec, args, rest)).unwrap_or(Ok(()))
+    }
+
+    /// `kv-tiering-all-cold`: spills the values of a command that has run.
+    #[inline(never)]
+    pub(in crate::server) fn spill_if_all_cold(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>) {
+        if self.tiering().is_some_and(|tiering| tiering.is_all_cold) {
+            spec.keys.indices(args).for_each(|at| _ = self.keyspace.spill_key(db, args.at(at), true));
+        }
+    }
+
+    #[inline(never)]
+    pub(in crate::server) fn spill_if_behind(&mut self) {
+        self.with_tiering(Tiering::spill_if_behind);
+    }
+
+    pub(in crate::server) fn evict_oversized(&mut self, policy: Policy) -> Option<(usize, Box<[u8]>)> {
+        self.storage.tiering.as_mut()?.evict_oversized(&mut self.keyspace, policy)
+    }
+
+    /// Completes the client's long reply, because something else must follow it.
+    #[cold]
+    pub(in crate::server) fn finish_reply(&mut self, key: ClientKey) {
+        self.with_tiering(|tiering, node| tiering.add_to_reply(node, key, |_| true));
+    }
+
+    pub(in crate::server) fn warm_keys(&mut self, args: Args<'_>) {
+        self.with_tiering(|tiering, node| tiering.warm_keys(node, args));
+    }
+}
+
+/// The work of a tick, in its order.
+impl Server {
+    pub(in crate::server) fn accept_fetched(&mut self) {
+        self.with_tiering(Tiering::accept_fetched);
+    }
+
+    pub(in crate::server) fn step_tiering(&mut self) {
+        let is_look_due = self.with_tiering(|tiering, node| {
+            if tiering.room.awaits_disk {
+                tiering.spill(node, false);
+            }
+            tiering.is_look_due(node)
+        });
+        if is_look_due == Some(true) {
+            self.tend_volume();
+        }
+        self.with_tiering(|tiering, node| tiering.slowdown.note(node.log.offset(), node.clock.instant));
+        let (awaits_disk, is_full) = (self.awaits_disk(), self.is_over_maxmemory());
+        let stalled = self.with_tiering(|tiering, node| {
+            tiering.throttle_streams(node, awaits_disk, is_full);
+            tiering.fetch_in_background(node);
+            tiering.continue_replies(node)
+        });
+        stalled.into_iter().flatten().for_each(|key| self.close_unread(key));
+    }
+
+    /// Periodic work.
+    pub(in crate::server) fn tend_tiering(&mut self) {
+        let Some(tiering) = &mut self.storage.tiering else { return };
+        if let Some(is_calm) = tiering.begin_period(self.clock.instant, self.stats.dirty) {
+            self.retune_tiering();
+            if !self.log.file().is_in_use() {
+                self.free_unnamed_segments();
+            } else if self.with_tiering(|tiering, node| tiering.wants_rewrite(node, is_calm)) == Some(true) {
+                self.log.file_mut().schedule_rewrite();
+            }
+            self.replace_damaged_data();
+        }
+        self.tend_volume();
+        self.with_tiering(|tiering, node| tiering.spill(node, true));
+    }
+
+    pub(in crate::server) fn send_warm_keys(&mut self) {
+        if !self.is_busy() {
+            self.with_tiering(Tiering::send_warm_keys);
+        }
+    }
+
+    pub(in crate::server) fn end_tiered_tick(&mut self) {
+        let commands = self.stats.commands;
+        self.with_tiering(|tiering, node| tiering.end_tick(node, commands));
+    }
+}
+
+/// What tiering needs of files and replication.
+impl Server {
+    /// Begins the work that brings space back.
+    fn tend_volume(&mut self) {
+        let Some(look) = self.with_tiering(|tiering, node| tiering.look_at_volume(node)) else { return };
+        if look.is_crowded {
+            self.give_up_snapshots();
+        }
+        let is_away = self.replication.is_away();
+        if look.needs_rewrite && !is_away {
+            self.log.file_mut().schedule_rewrite();
+            self.time_rewrite();
+        }
+        let can_give_way = self.storage.persistence().walking() || self.replication.walks_for_reader();
+        let snapshots = Snapshots { is_walking: self.is_walking(), can_give_way, is_away };
+        self.with_tiering(|tiering, node| tiering.free_space(node, &look, snapshots));
+    }
+
+    fn give_up_snapshots(&mut self) {
+        const WHY: &str =
+            "writes have filled the volume, where no space comes back during a snapshot: grow it";
+        self.give_up_reader_snapshot(WHY);
+        if self.storage.persistence().walking() {
+            warning!("The snapshot begins again later: {WHY}");
+            self.postpone_bgsave();
+        }
+    }
+
+    /// Frees the segments of an earlier process, or of an earlier append-only file, if there is no such file now.
+    pub(in crate::server) fn free_unnamed_segments(&self) {
+        let is_gone = || self.log.file().location().manifest_path().try_exists().is_ok_and(|exists| !exists);
+        self.storage.tiering.iter().filter(|_| is_gone()).for_each(|tiering| tiering.store.keep_nothing());
+    }
+
+    /// Has a replica with an unreadable value ask for a full synchronisation.
+    fn replace_damaged_data(&mut self) {
+        if let Some(why) = self.tiering().and_then(|tiering| tiering.damage(LASTING))
+            && let Some(parent) = self.replication.link().and_then(|link| link.client())
+        {
+            self.refuse_parent(why, true);
+            self.log.disown();
+            self.clients.doom(parent);
+        }
+    }
+
+    /// Deletes the append-only file, so that its values make room for a parent's.
+    pub(in crate::server) fn discard_files(&mut self) {
+        warning!("The volume has no room for the parent's data beside the old ones: these are deleted first");
+        self.close_aof();
+        let (dir, temp) = (self.log.file().location().dir(), self.values_dir().join("temp-discarded"));
+        let _ = std::fs::remove_dir_all(&temp); // there seldom is one
+        let moved =
+            std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&self.config.dir()));
+        if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
+            warning!("Cannot delete {}: {error}", dir.display());
+        }
+        self.free_unnamed_segments();
+    }
+}
+
+/// What other parts ask.
+impl Server {
+    /// Whether the node has, or may have, values on disk.
+    #[inline(always)]
+    pub(in crate::server) fn is_tiered(&self) -> bool {
+        self.storage.tiering.is_some()
+    }
+
+    /// Whether `kv-tiering` is on.
+    pub(in crate::server) fn spills(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.is_on)
+    }
+
+    pub(in crate::server) fn tier(&self) -> Option<Tier> {
+        Some(self.tiering()?.tier(self.memory_limit()))
+    }
+
+    #[cold]
+    pub(in crate::server) fn can_spill(&self) -> bool {
+        self.tiering().is_some_and(Tiering::can_spill)
+    }
+
+    pub(in crate::server) fn has_tiering_work(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.has_work(&self.clients, self.clock.instant))
+    }
+
+    pub(in crate::server) fn is_relocating(&self) -> bool {
+        self.tiering().is_some_and(Tiering::is_relocating)
+    }
+
+    pub(in crate::server) fn tiering_buffers(&self) -> u64 {
+        self.tiering().map_or(0, |tiering| tiering.buffers(self.log.file()))
+    }
+
+    pub(in crate::server) fn has_disk_for(&self, bytes: u64) -> bool {
+        self.tiering().is_none_or(|tiering| tiering.has_disk_for(self.log.file(), bytes))
+    }
+
+    pub(in crate::server) fn awaits_disk(&self) -> bool {
+        let Some(tiering) = self.tiering() else { return false };
+        tiering.awaits_disk(self.memory_limit(), self.log.file(), self.storage.persistence())
+    }
+
+    /// Whether the volume needs all its free space to get rid of garbage.
+    pub(in crate::server) fn is_volume_crowded(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.room.is_crowded)
+    }
+
+    /// Whether the streams of the parent and of slot moves are left in their sockets. A change of role still reads them.
+    #[inline]
+    pub(in crate::server) fn throttles_streams(&self) -> bool {
+        self.tiering().is_some_and(|tiering| tiering.throttles_streams)
+    }
+
+    /// What a replica may lack whatever its output limit says. Writes wait before that, so that a long synchronisation can end.
+    pub(in crate::server) fn room_for_replicas(&self) -> u64 {
+        if self.spills() { self.memory_limit().map_or(0, |limit| limit / (REPLICAS_PART - 1)) } else { 0 }
+    }
+
+    /// Whether so many values have left memory for the buffers of replicas that memory counts as short.
+    pub(in crate::server) fn do_replicas_displace_values(&self) -> bool {
+        self.spills()
+            && self.memory_limit().is_some_and(|limit| self.memory_for_replicas() > limit / REPLICAS_PART)
+    }
+
+    /// Why the disk takes no values at present.
+    #[inline]
+    pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
+        self.tiering()?.room.write_error.as_deref()
+    }
+
+    /// Why this node should not be a master, though it takes writes.
+    pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
+        self.tiering()?.damage(Duration::ZERO)
+    }
+
+    /// The bytes of data that the node can hold; 0 for no limit.
+    pub(in crate::server) fn capacity(&self) -> u64 {
+        let tiering = self.tiering().filter(|tiering| tiering.is_on && self.tunables.maxmemory > 0);
+        self.tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)
+    }
+
+    /// Writes the lines of `INFO tiering`.
+    pub(crate) fn describe_tiering(&self, text: &mut String) {
+        let _ = write!(text, "tiering_enabled:{}\r\n", u8::from(self.spills()));
+        self.storage.tiering.iter().for_each(|tiering| tiering.describe(&self.keyspace, &self.clients, text));
+    }
+
+    pub(in crate::server) fn tiering_metrics(&self) -> impl Iterator<Item = Metric> {
+        self.storage.tiering.iter().flat_map(|tiering| tiering.metrics(&self.keyspace, &self.clients))
+    }
+}
