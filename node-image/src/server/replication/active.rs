@@ -1,15 +1,15 @@
 //! A master of an active-active site: its clients' writes, and its upkeep. [`super::peers`] serves the links.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kv_core::directive::Settings;
 use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
 use kv_core::slot::SlotSet;
 use kv_crdt::protocol::{COMMAND, Heard};
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::Details;
 
-use super::reader::{Purpose, Wanted};
+use super::reader::Purpose;
 use crate::command::{Args, CommandResult, CommandSpec, Ctx, DataHandler, table};
 use crate::keyspace::ExpirySearch;
 use crate::notice;
@@ -45,8 +45,6 @@ pub(in crate::server) struct Sites {
     pub(super) is_wished: bool,
     pub(super) peers: Vec<String>,
     pub(super) heard: Heard,
-    /// The last request of each peer for the stream.
-    pub(super) readers: BTreeMap<String, Wanted>,
     pub(super) merged_slots: u64,
     /// The last command that wrote, which saves most look-ups of its row.
     last: Option<(&'static CommandSpec, &'static Details)>,
@@ -64,6 +62,24 @@ impl Sites {
         self.last.take_if(|(last, _)| !std::ptr::eq(*last, spec));
         let (_, details) = *self.last.get_or_insert_with(|| (spec, table::details(spec)));
         self.writer.write(ctx, (spec.keys, details), handler, args)
+    }
+
+    fn take_wish(&mut self, settings: &Settings) {
+        let [site, primary, _] = DIRECTIVES;
+        self.is_wished = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
+        let peers = settings.text(PEERS_DIRECTIVE).split(',').filter(|peer| !peer.is_empty());
+        self.peers = peers.map(str::to_owned).collect();
+        let is_primary = settings.text(primary) == settings.text(site);
+        self.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
+        self.writer.awaits_primary = false;
+    }
+
+    /// An empty site without peers may replace a lost one, and be about to get them. So it has heard all only once it has keys.
+    fn has_heard_all(&self, has_keys: bool) -> bool {
+        match self.peers.as_slice() {
+            [] => self.is_wished && has_keys,
+            peers => peers.iter().all(|peer| self.heard.sites.contains_key(peer)),
+        }
     }
 
     /// Up to when this site has the writes of all others; 0 if that is not known.
@@ -88,15 +104,8 @@ impl Server {
     pub(super) fn take_active_wish(&mut self) {
         // What the site has written without peers needs none of the new ones.
         self.mark_caught_up();
-        let (settings, [site, primary, _]) = (&self.config.settings, DIRECTIVES);
-        let sites = &mut self.replication.sites;
-        sites.is_wished = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
-        let peers = settings.text(PEERS_DIRECTIVE).split(',').filter(|peer| !peer.is_empty());
-        sites.peers = peers.map(str::to_owned).collect();
-        sites.readers.retain(|peer, _| sites.peers.contains(peer));
-        let is_primary = settings.text(primary) == settings.text(site);
-        sites.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
-        sites.writer.awaits_primary = false;
+        self.replication.sites.take_wish(&self.config.settings);
+        self.replication.reader.peers.retain(|peer, _| self.replication.sites.peers.contains(peer));
         self.activate();
         self.review_caught_up();
     }
@@ -113,14 +122,8 @@ impl Server {
     }
 
     /// Notes in the data that this shard has had the writes of all sites, if that is so. Failovers, restarts and moves keep that.
-    ///
-    /// An empty site without peers may replace a lost one, and be about to get them. So it has caught up only once it has keys.
     pub(super) fn mark_caught_up(&mut self) {
-        let Sites { is_wished, peers, heard, .. } = &self.replication.sites;
-        let has_all = match peers.as_slice() {
-            [] => *is_wished && !self.keyspace.is_empty(),
-            _ => peers.iter().all(|peer| heard.sites.contains_key(peer)),
-        };
+        let has_all = self.replication.sites.has_heard_all(!self.keyspace.is_empty());
         if let Some(slots) = self.slots_to_catch_up().filter(|_| has_all && self.may_originate()) {
             let mut updates = Updates::default();
             updates.push_caught_up(slots);
@@ -144,7 +147,7 @@ impl Server {
         // What was heard may have been of other slots, or of data that a failover has lost.
         self.replication.sites.heard = Heard::default();
         self.review_caught_up();
-        if self.is_active_site() && self.replication.sites.readers.is_empty() {
+        if self.is_active_site() && self.replication.reader.peers.is_empty() {
             // After a failover the peers need a moment to find this node.
             self.keep_stream_for(Purpose::Site, self.log.history().backlog.start());
         }

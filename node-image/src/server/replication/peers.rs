@@ -29,7 +29,7 @@ impl Server {
     /// `STATE`, for all links.
     pub(crate) fn active_state(&mut self) -> Result<State, CommandError> {
         let (status, term) = (self.site_status()?, self.term()?);
-        let sites = &self.replication.sites;
+        let (sites, readers) = (&self.replication.sites, &self.replication.reader.peers);
         Ok(State {
             status,
             peers: sites.peers.clone(),
@@ -38,7 +38,7 @@ impl Server {
             may_evict: self.tunables.eviction_policy.is_some(),
             term,
             origin: active::origin(&self.keyspace),
-            kept: sites.readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),
+            kept: readers.iter().map(|(peer, wanted)| (peer.clone(), wanted.kept)).collect(),
             conflicts: active::conflicts_total(&self.keyspace),
         })
     }

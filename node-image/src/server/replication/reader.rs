@@ -1,6 +1,7 @@
 //! Serves the readers of the stream: `kv-backup`, and the link of a standby site. A reader has no feed, so it counts for nothing that
 //! replicas count for. It gets only what a failover keeps, and a limited share of the backlog.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
@@ -10,6 +11,8 @@ use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::sites::PIECE;
 
 use crate::command::CommandError;
+use crate::keyspace::Keyspace;
+use crate::replication::History;
 use crate::server::{Refusal, Server};
 
 /// The most bytes of the stream that are kept for the reader, unless the data is large.
@@ -43,6 +46,8 @@ impl std::fmt::Display for Purpose {
 pub(super) struct Reader {
     for_backup: Option<Wanted>,
     for_site: Option<Wanted>,
+    /// The last request of each other active-active site.
+    pub(super) peers: BTreeMap<String, Wanted>,
     /// The offset up to which replicas were asked to acknowledge the stream.
     asked: u64,
     /// Since when the reader has found this master without replicas.
@@ -72,6 +77,65 @@ impl Reader {
             Purpose::Site => &mut self.for_site,
         }
     }
+
+    /// Confirmed bytes from an offset of a history on. The stream is kept from `kept` on.
+    fn read(
+        &mut self,
+        purpose: Purpose,
+        (history, head): (&History, &Head),
+        (replid, offset): (&str, u64),
+        kept: u64,
+        now: Instant,
+    ) -> Vec<u8> {
+        let &Head { end, confirmed, .. } = head;
+        let goes_on = head.continues(replid, offset);
+        let length =
+            usize::try_from(confirmed.saturating_sub(offset)).map_or(PIECE, |length| length.min(PIECE));
+        let mut bytes = Vec::with_capacity(if goes_on { length } else { 0 });
+        while goes_on && bytes.len() < length {
+            let more = history.backlog.read(offset + bytes.len() as u64).filter(|more| !more.is_empty());
+            let Some(more) = more else { break };
+            bytes.extend_from_slice(more.get(..length - bytes.len()).unwrap_or(more));
+        }
+        let (kept, offset) = if goes_on { (kept, offset) } else { (end, end) };
+        *self.wanted(purpose) = Some(Wanted { kept, offset, at: now });
+        bytes
+    }
+
+    /// Notes that the last read for a site was that of this peer. The stream is kept for the slowest that has reached `first`.
+    fn note_peer(&mut self, peer: &str, first: u64, now: Instant) {
+        self.peers.retain(|_, one| {
+            one.offset >= first && now.saturating_duration_since(one.at) <= Purpose::Site.patience()
+        });
+        let Some(all) = &mut self.for_site else { return };
+        self.peers.insert(peer.to_owned(), *all);
+        for one in self.peers.values() {
+            (all.kept, all.offset) = (all.kept.min(one.kept), all.offset.min(one.offset));
+        }
+    }
+
+    /// Keeps the stream from `offset` on, and what the reader has asked for before while that is within the limit.
+    fn keep(&mut self, purpose: Purpose, offset: u64, at: Instant) {
+        let wanted = self.wanted(purpose);
+        *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
+    }
+
+    pub(super) fn forget(&mut self, purpose: Purpose) {
+        *self.wanted(purpose) = None;
+    }
+
+    /// The earliest offset, from `first` on, at which a reader would go on.
+    fn needed(&mut self, purpose: Purpose, first: u64, now: Instant) -> Option<u64> {
+        let wanted = self.wanted(purpose);
+        wanted.take_if(|wanted| now.saturating_duration_since(wanted.at) > purpose.patience());
+        let Wanted { kept, offset, .. } = (*wanted)?;
+        [kept, offset].into_iter().find(|from| *from >= first)
+    }
+}
+
+/// The earliest offset that may be kept for readers of a stream with this end.
+fn first_to_keep(end: u64, keyspace: &Keyspace) -> u64 {
+    end.saturating_sub(MOST_KEPT.max(keyspace.used_memory() as u64 / PART_KEPT))
 }
 
 impl Server {
@@ -119,58 +183,26 @@ impl Server {
         Ok(Head { epoch, replid: history.replid.clone(), previous, start, end, confirmed })
     }
 
-    /// Confirmed bytes from an offset of a history on. The stream is kept from `kept` on.
     pub(super) fn read_confirmed(
         &mut self,
         purpose: Purpose,
         head: &Head,
-        (replid, offset): (&str, u64),
+        from: (&str, u64),
         kept: u64,
     ) -> Vec<u8> {
-        let (history, &Head { end, confirmed, .. }) = (self.log.history(), head);
-        let goes_on = head.continues(replid, offset);
-        let length =
-            usize::try_from(confirmed.saturating_sub(offset)).map_or(PIECE, |length| length.min(PIECE));
-        let mut bytes = Vec::with_capacity(if goes_on { length } else { 0 });
-        while goes_on && bytes.len() < length {
-            let more = history.backlog.read(offset + bytes.len() as u64).filter(|more| !more.is_empty());
-            let Some(more) = more else { break };
-            bytes.extend_from_slice(more.get(..length - bytes.len()).unwrap_or(more));
-        }
-        let (kept, offset) = if goes_on { (kept, offset) } else { (end, end) };
-        *self.replication.reader.wanted(purpose) = Some(Wanted { kept, offset, at: self.clock.instant });
-        bytes
+        self.replication.reader.read(purpose, (self.log.history(), head), from, kept, self.clock.instant)
     }
 
-    /// Like [`Server::read_confirmed`], for one of several active-active sites. The stream is kept for the slowest that is within the limits.
+    /// The same for one of several active-active sites.
     pub(super) fn read_for_peer(&mut self, peer: &str, head: &Head, from: (&str, u64), kept: u64) -> Vec<u8> {
         let bytes = self.read_confirmed(Purpose::Site, head, from, kept);
-        let (now, first) = (self.clock.instant, head.end.saturating_sub(self.most_kept()).max(head.start));
-        let (readers, all) = (&mut self.replication.sites.readers, &mut self.replication.reader.for_site);
-        readers.retain(|_, one| {
-            one.offset >= first && now.saturating_duration_since(one.at) <= Purpose::Site.patience()
-        });
-        readers.extend(all.map(|wanted| (peer.to_owned(), wanted)));
-        if let Some(all) = all {
-            for one in readers.values() {
-                (all.kept, all.offset) = (all.kept.min(one.kept), all.offset.min(one.offset));
-            }
-        }
+        let first = first_to_keep(head.end, &self.keyspace).max(head.start);
+        self.replication.reader.note_peer(peer, first, self.clock.instant);
         bytes
     }
 
-    fn most_kept(&self) -> u64 {
-        MOST_KEPT.max(self.keyspace.used_memory() as u64 / PART_KEPT)
-    }
-
-    /// Keeps the stream from `offset` on, and what the reader has asked for before while that is within the limit.
     pub(super) fn keep_stream_for(&mut self, purpose: Purpose, offset: u64) {
-        let (at, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
-        *wanted = Some(Wanted { kept: wanted.map_or(offset, |wanted| wanted.kept), offset, at });
-    }
-
-    pub(super) fn forget_reader(&mut self, purpose: Purpose) {
-        *self.replication.reader.wanted(purpose) = None;
+        self.replication.reader.keep(purpose, offset, self.clock.instant);
     }
 
     /// The offset up to which a failover keeps the stream. Nothing counts before the barrier of this epoch does.
@@ -208,18 +240,15 @@ impl Server {
         let needed = self.needed_for(Purpose::Backup).min(self.needed_for(Purpose::Site));
         if self.replication.link.is_some() || !self.replication.reader.is_known() {
             self.replication.reader = Reader::default();
-            self.replication.sites.readers.clear();
             return u64::MAX;
         }
         needed
     }
 
     fn needed_for(&mut self, purpose: Purpose) -> u64 {
-        let (now, wanted) = (self.clock.instant, self.replication.reader.wanted(purpose));
-        wanted.take_if(|wanted| now.saturating_duration_since(wanted.at) > purpose.patience());
-        let Some(Wanted { kept, offset, .. }) = *wanted else { return u64::MAX };
-        let (end, most) = (self.log.offset(), self.most_kept());
-        let needed = [kept, offset].into_iter().find(|from| end.saturating_sub(*from) <= most);
+        let end = self.log.offset();
+        let needed =
+            self.replication.reader.needed(purpose, first_to_keep(end, &self.keyspace), self.clock.instant);
         let is_extra = |from: &u64| end.saturating_sub(*from) > self.tunables.backlog as u64;
         let is_extra = needed.as_ref().is_some_and(is_extra);
         needed.filter(|_| !is_extra || !self.is_short_of_memory()).unwrap_or(u64::MAX)
@@ -255,5 +284,27 @@ impl Server {
         let is_unchanged = self.log.data_offset() == data_offset && self.config_for_reader().is_ok();
         self.set_marking(None);
         is_unchanged
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stream_is_kept_for_the_slowest_peer_that_is_neither_too_far_behind_nor_gone() {
+        let (mut reader, start) = (Reader::default(), Instant::now());
+        let mut read = |peer, offset, first, minutes: u64| {
+            let at = start + Duration::from_secs(60 * minutes);
+            reader.for_site = Some(Wanted { kept: offset - 5, offset, at });
+            reader.note_peer(peer, first, at);
+            reader.needed(Purpose::Site, first, at)
+        };
+        assert_eq!(read("slow", 100, 0, 0), Some(95));
+        assert_eq!(read("fast", 200, 0, 0), Some(95));
+        assert_eq!(read("fast", 300, 100, 0), Some(100));
+        assert_eq!(read("fast", 400, 101, 0), Some(395));
+        assert_eq!(read("other", 500, 101, 60), Some(395));
+        assert_eq!(read("other", 600, 101, 61), Some(595));
     }
 }

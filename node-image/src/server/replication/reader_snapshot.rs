@@ -9,6 +9,7 @@ use kv_core::slot::SlotSet;
 
 use super::reader::Purpose;
 use crate::command::CommandError;
+use crate::keyspace::Keyspace;
 use crate::persist::rdb::Aux;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
@@ -44,6 +45,39 @@ impl ReaderSnapshot {
 
     pub(super) fn can_step(&self) -> bool {
         matches!(&self.job, Ok(Some(job)) if job.can_step()) && self.bytes.len() < AHEAD
+    }
+
+    /// Whether the snapshot ends with the next bytes, and these bytes. There may be none yet.
+    fn next_piece(&mut self, now: Instant) -> Result<(bool, Vec<u8>), CommandError> {
+        if let Err(why) = &self.job {
+            return Err(CommandError::text(format!("ERR the snapshot was given up: {why}")));
+        }
+        self.asked_at = now;
+        let first = self.bytes.as_slices().0;
+        let bytes = first.get(..PIECE).unwrap_or(first).to_vec();
+        self.bytes.drain(..bytes.len());
+        Ok((!self.is_walking() && self.bytes.is_empty(), bytes))
+    }
+
+    fn step(&mut self, keyspace: &mut Keyspace) {
+        let Ok(Some(job)) = &mut self.job else { return };
+        match job.step(keyspace, self.bytes.len() < AHEAD) {
+            Ok(Progress::Bytes(bytes)) => self.bytes.extend(&bytes),
+            Ok(Progress::End(bytes)) => {
+                self.bytes.extend(&bytes);
+                self.job = Ok(None);
+            }
+            Ok(Progress::File(..)) => {}
+            Err(why) => self.give_up(keyspace, &why),
+        }
+    }
+
+    fn give_up(&mut self, keyspace: &mut Keyspace, why: &str) {
+        warning!("The snapshot for {} was given up: {why}", self.purpose);
+        self.bytes = VecDeque::new();
+        if let Ok(Some(job)) = std::mem::replace(&mut self.job, Err(why.to_owned())) {
+            job.abort(keyspace);
+        }
     }
 }
 
@@ -90,19 +124,12 @@ impl Server {
         })
     }
 
-    /// Whether the snapshot with this id ends with the next bytes, and these bytes. There may be none yet.
+    /// The [next piece](ReaderSnapshot::next_piece) of the snapshot with this id.
     pub(crate) fn take_reader_snapshot(&mut self, id: &str) -> Result<(bool, Vec<u8>), CommandError> {
         let snapshot = self.replication.reader_snapshot.as_mut().filter(|snapshot| snapshot.id == id);
         let snapshot =
             snapshot.ok_or(CommandError::text("ERR this node does not have the snapshot any more"))?;
-        if let Err(why) = &snapshot.job {
-            return Err(CommandError::text(format!("ERR the snapshot was given up: {why}")));
-        }
-        snapshot.asked_at = self.clock.instant;
-        let first = snapshot.bytes.as_slices().0;
-        let bytes = first.get(..PIECE).unwrap_or(first).to_vec();
-        snapshot.bytes.drain(..bytes.len());
-        let is_last = !snapshot.is_walking() && snapshot.bytes.is_empty();
+        let (is_last, bytes) = snapshot.next_piece(self.clock.instant)?;
         if is_last {
             self.replication.reader_snapshot = None;
         }
@@ -124,16 +151,10 @@ impl Server {
             self.replication.reader_snapshot = None;
             return;
         }
-        let Ok(Some(job)) = &mut snapshot.job else { return };
-        match job.step(&mut self.keyspace, snapshot.bytes.len() < AHEAD) {
-            Ok(Progress::Bytes(bytes)) => snapshot.bytes.extend(&bytes),
-            Ok(Progress::End(bytes)) => {
-                snapshot.bytes.extend(&bytes);
-                snapshot.job = Ok(None);
-            }
-            Ok(Progress::File(..)) => {}
-            Err(why) => return self.give_up_reader_snapshot(&why),
+        if !snapshot.is_walking() {
+            return;
         }
+        snapshot.step(&mut self.keyspace);
         if snapshot.bytes.len() > MOST_WHEN_SHORT
             && (self.is_short_of_memory() || self.eviction_awaits_snapshot())
         {
@@ -145,13 +166,8 @@ impl Server {
 
     /// Ends the snapshot, unless it is complete. The reader learns why.
     pub(in crate::server) fn give_up_reader_snapshot(&mut self, why: &str) {
-        let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) else {
-            return;
-        };
-        warning!("The snapshot for {} was given up: {why}", snapshot.purpose);
-        snapshot.bytes = VecDeque::new();
-        if let Ok(Some(job)) = std::mem::replace(&mut snapshot.job, Err(why.to_owned())) {
-            job.abort(&mut self.keyspace);
+        if let Some(snapshot) = self.replication.reader_snapshot.as_mut().filter(|one| one.is_walking()) {
+            snapshot.give_up(&mut self.keyspace, why);
         }
     }
 }

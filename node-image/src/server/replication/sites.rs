@@ -5,6 +5,7 @@
 
 use kv_core::backup::stream::SnapshotStart;
 use kv_core::control::digest;
+use kv_core::directive::Settings;
 use kv_core::sites::{
     Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, SiteRole, Status, Wish,
 };
@@ -42,6 +43,16 @@ pub(super) struct Site {
 }
 
 impl Site {
+    fn take_wish(&mut self, settings: &Settings, is_active: bool) {
+        let [site, primary, force] = DIRECTIVES;
+        let (site, primary) = (settings.text(site).to_owned(), settings.text(primary).to_owned());
+        let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });
+        self.wish = wish.filter(|wish| !wish.site.is_empty());
+        (self.is_detached, self.is_active) = (self.wish.is_none(), is_active);
+        let record = self.record.take();
+        self.set(record);
+    }
+
     fn set(&mut self, record: Option<Record>) {
         self.is_detached &= record.is_some();
         self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
@@ -98,15 +109,7 @@ impl Server {
     /// Takes in the operator's directives. Only a word that is newer than the record ends it.
     pub(crate) fn take_site_wish(&mut self) {
         self.take_active_wish();
-        let (settings, [site, primary, force]) = (&self.config.settings, DIRECTIVES);
-        let (site, primary) = (settings.text(site).to_owned(), settings.text(primary).to_owned());
-        let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });
-        let site = &mut self.replication.site;
-        site.wish = wish.filter(|wish| !wish.site.is_empty());
-        site.is_detached = site.wish.is_none();
-        site.is_active = self.replication.sites.is_wished;
-        let record = site.record.take();
-        site.set(record);
+        self.replication.site.take_wish(&self.config.settings, self.replication.sites.is_wished);
     }
 
     /// The record as it stands in streams and snapshots; `None` if there is none.
@@ -193,7 +196,7 @@ impl Server {
         if self.replication.site.is_detached && self.may_originate() {
             notice!("spec.sites is removed: this shard takes writes, and belongs to no site");
             self.write_site_record(None);
-            self.forget_reader(Purpose::Site);
+            self.replication.reader.forget(Purpose::Site);
             self.stats.dirty += 1;
         }
     }
@@ -281,7 +284,7 @@ impl Server {
         }
         match role {
             SiteRole::Primary => self.keep_stream_for(Purpose::Site, self.log.offset()),
-            SiteRole::Standby => self.forget_reader(Purpose::Site),
+            SiteRole::Standby => self.replication.reader.forget(Purpose::Site),
             SiteRole::Demoted => {}
         }
         // The target of a move has got the stage before, and must not get the slots with that.
