@@ -526,7 +526,7 @@ async fn look_on(
 }
 
 /// A port from which on some are free. They may be taken until they are used, so tests that nextest runs at one time begin at
-/// different ports, and others at random ones that stay below those with every offset.
+/// different ports, and others at random ones that stay below those with every offset, and above those of the operator's tests.
 fn free_base_port() -> Result<u16> {
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
     let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);

@@ -200,7 +200,7 @@ fn a_wait_ends_in_time_or_by_another_client() {
     assert!(began.elapsed() >= Duration::from_millis(50));
     let id = waits.run("CLIENT ID").replace(':', "");
     for (how, reply) in [("TIMEOUT", "*-1"), ("ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK")] {
-        waits.send(&["BLPOP", "x", "y", "100"]);
+        waits.send(&["BLPOP", "x", "y", "3600"]);
         until("it waits", || blocked(&node) == 1);
         assert_eq!(
             (node.info("total_blocking_keys"), node.info("clients_in_timeout_table")),

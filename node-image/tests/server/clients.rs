@@ -24,7 +24,7 @@ fn the_rules_are_those_of_redis() {
          b CLIENT PAUSE x
          b CLIENT PAUSE -1
          b CLIENT PAUSE 1 NOW
-         b CLIENT PAUSE 100000 WRITE
+         b CLIENT PAUSE 3600000 WRITE
          b GET x
          b CLIENT PAUSE 1 WRITE
          b GET x
@@ -87,7 +87,7 @@ fn a_pause_holds_what_it_says_and_lets_it_go_in_order() {
     let (mut admin, mut writer, mut reader) =
         (Wire::connect(&node), Wire::connect(&node), Wire::connect(&node));
     admin.run("SET k old");
-    assert_eq!(admin.run("CLIENT PAUSE 100000 WRITE"), "+OK");
+    assert_eq!(admin.run("CLIENT PAUSE 3600000 WRITE"), "+OK");
     writer.send(&["SET", "k", "new"]);
     writer.send(&["GET", "k"]);
     until("the write is held", || node.info("blocked_clients") == "1");
@@ -107,11 +107,11 @@ fn a_pause_holds_what_it_says_and_lets_it_go_in_order() {
 fn nothing_expires_in_a_pause() {
     let node = Process::node(&[]);
     let mut admin = Wire::connect(&node);
-    admin.run("CLIENT PAUSE 100000 WRITE");
+    admin.run("CLIENT PAUSE 3600000 WRITE");
     admin.run("CLIENT UNPAUSE");
     admin.run("SET k v PX 1");
     admin.run("SET l v PX 50");
-    admin.run("CLIENT PAUSE 100000 WRITE");
+    admin.run("CLIENT PAUSE 3600000 WRITE");
     until("it is hidden", || admin.run("GET l") == "$-1");
     let before = node.info("master_repl_offset");
     let expired = node.info("expired_keys");

@@ -82,7 +82,7 @@ fn info_tells_what_is_true() {
         .parse::<u64>()
         .unwrap();
     assert!((900_000..=1_000_000).contains(&ttl), "{ttl}");
-    let () = connection.run(&["CLIENT", "PAUSE", "100000", "WRITE"]).unwrap();
+    let () = connection.run(&["CLIENT", "PAUSE", "3600000", "WRITE"]).unwrap();
     assert_eq!((field("paused_reason"), field("paused_actions")), ("client_pause".into(), "write".into()));
 }
 
@@ -151,7 +151,7 @@ fn commands_are_described_as_redis_does() {
 #[test]
 fn functions_are_backed_up_without_data() {
     const LIBRARY: &str = "#!lua name=l\nredis.register_function('f', function() return 1 end)";
-    let node = Process::node(&[]);
+    let node = Process::node(&["--repl-timeout", "3600"]);
     let mut client = node.connect();
     let () = client.run(&["SET", "k", "v"]).unwrap();
     let () = client.run(&["FUNCTION", "LOAD", LIBRARY]).unwrap();

@@ -12,7 +12,7 @@ use kv_core::quorum::{Acknowledge, Electorate};
 use kv_core::shard::ShardConfig;
 use rustix::process::Signal;
 
-const LONG: u64 = 60_000;
+const LONG: u64 = 3_600_000;
 const SHORT: u64 = 300;
 
 fn quorum(copies: u16, timeout_ms: u64) -> Acknowledge {

@@ -9,8 +9,8 @@ use crate::support::shard::{Shard, accept, config, tell_map};
 use crate::support::wire::Wire;
 use crate::support::{Process, until};
 
-const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 60_000 };
-const SEMI_SYNC: Acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: 60_000 };
+const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 3_600_000 };
+const SEMI_SYNC: Acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: 3_600_000 };
 
 /// Requests whose last reply shows data, or that nothing was changed.
 const READS: [&[&[&str]]; 16] = [

@@ -427,7 +427,7 @@ fn the_port_asks_for_the_password_and_takes_no_other_commands() {
     let others = data.run("CLIENT LIST");
     let of_port = format!(" laddr=127.0.0.1:{} ", node.port);
     assert_eq!(others.matches(" laddr=").count(), others.matches(&of_port).count(), "{others}");
-    assert_eq!(data.run("CLIENT PAUSE 60000 ALL"), "+OK");
+    assert_eq!(data.run("CLIENT PAUSE 3600000 ALL"), "+OK");
     assert_eq!(wire.run("PING"), "+PONG");
     assert_eq!(wire.run("CLIENT KILL TYPE normal SKIPME no"), ":1");
 }

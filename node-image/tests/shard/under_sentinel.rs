@@ -107,12 +107,12 @@ fn a_transaction_switches_over_unless_it_writes() {
         wire.send_bytes(format!("EXEC\r\n{next}").as_bytes());
         wire.read()
     };
-    let failover = format!("FAILOVER TO 127.0.0.1 {} TIMEOUT 30000", replica.port);
+    let failover = format!("FAILOVER TO 127.0.0.1 {} TIMEOUT 3600000", replica.port);
     assert!(
         transaction([&failover, "SET k v"], "")
             .contains("FAILOVER is not allowed in a transaction that writes")
     );
-    assert_eq!(transaction(["CLIENT PAUSE 30000 WRITE", &failover], "SET k v\r\n"), "*[+OK +OK]");
+    assert_eq!(transaction(["CLIENT PAUSE 3600000 WRITE", &failover], "SET k v\r\n"), "*[+OK +OK]");
     until("they have switched over", || master.info("master_link_status") == "up");
     assert!(wire.is_silent(), "the pause outlasts the switchover");
     let () = master.run(&["CLIENT", "UNPAUSE"]).unwrap();

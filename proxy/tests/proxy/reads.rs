@@ -96,7 +96,7 @@ fn the_nearest_replica_answers() {
     let mut client = proxy.client();
     weight(&proxy, &far, "InSync");
     until_it_answers(&proxy, &mut client, &near);
-    // A replica that is late for a probe loses its reads for a moment. By chance alone it would get half of them.
+    // A replica that is late for a probe loses its reads for a moment. No replica gets 50 in a row by chance.
     until("only the near replica answers", || {
         let before = [&master, &far].map(|server| reads(&proxy, server));
         client.ask(&["GET calm"; 50].join("\n"));

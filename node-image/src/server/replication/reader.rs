@@ -193,7 +193,7 @@ impl Server {
         self.replication.reader.read(purpose, (self.log.history(), head), from, kept, self.clock.instant)
     }
 
-    /// The same for one of several active-active sites.
+    /// Like [`Reader::read`], for one of several active-active sites.
     pub(super) fn read_for_peer(&mut self, peer: &str, head: &Head, from: (&str, u64), kept: u64) -> Vec<u8> {
         let bytes = self.read_confirmed(Purpose::Site, head, from, kept);
         let first = first_to_keep(head.end, &self.keyspace).max(head.start);

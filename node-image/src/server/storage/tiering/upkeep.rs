@@ -31,7 +31,7 @@ pub(super) struct Upkeep {
     hand: Hand,
     /// When the file system was last looked at, and the count of changes then.
     measured: Option<(Instant, u64)>,
-    /// The value of [`Self::written_to_volume`] at which the volume is looked at before its time.
+    /// The value of [`Tiering::written_to_volume`] at which the volume is looked at before its time.
     next_look: u64,
 }
 

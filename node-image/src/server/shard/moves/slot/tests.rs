@@ -302,6 +302,7 @@ fn a_large_value_that_writes_only_read_is_sent_once_and_in_parts() {
 fn a_move_ends_though_writes_keep_replacing_a_large_value() {
     for lines in [
         &["SORT @places ALPHA STORE @sorted"][..],
+        &["SORT @places ALPHA GET # STORE @sorted"],
         &["ZUNIONSTORE @places 2 @places @delta"],
         &["BITOP OR @mon @mon @tue"],
         &["COPY @places @twin REPLACE", "COPY @twin @places REPLACE"],
