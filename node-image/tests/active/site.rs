@@ -72,10 +72,14 @@ impl Site {
         let sub = row.subcommands.iter().find(|sub| args.is(1, sub.spec.name.split_once('|').unwrap().1));
         let asked = sub.map_or((row.spec.keys, row.details), |sub| (sub.spec.keys, sub.details));
         let spec = kv_node::command::table::lookup(words[0]).unwrap();
-        let (result, out) = self.with(false, |site, ctx| {
+        let (result, mut out) = self.with(false, |site, ctx| {
             spec.check(args).and_then(|()| site.write(ctx, asked, row.spec.handler, args))
         });
-        result.map_or_else(|error| Reply::Line(format!("-{error}")), |()| Reply::read(&mut out.as_slice()))
+        if let Err(error) = result {
+            out.clear();
+            Writer::new(&mut out, Protocol::Resp2).error(error.to_string());
+        }
+        Reply::read(&mut out.as_slice())
     }
 
     /// Runs commands that `;` separates, and returns the last reply.
