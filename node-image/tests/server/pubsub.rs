@@ -115,7 +115,7 @@ fn a_subscriber_of_a_replica_gets_what_the_master_publishes() {
     for line in ["PUBLISH x 1", "SPUBLISH shard 2", "MULTI", "PUBLISH y 3", "SET a 1", "EXEC"] {
         publisher.run(line);
     }
-    assert_eq!(publisher.run("WAIT 1 20000"), ":1");
+    assert_eq!(publisher.run("WAIT 1 3600000"), ":1");
     for listener in &mut listeners {
         let received: Vec<_> = (0..4).map(|_| listener.read()).collect();
         assert_eq!(

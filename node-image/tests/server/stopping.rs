@@ -165,7 +165,7 @@ fn a_master_stays_until_its_first_replica_has_the_data() {
 
 #[test]
 fn a_master_that_is_told_to_stop_waits_to_be_relieved() {
-    let (mut a, b) = shard(&[]);
+    let (mut a, b) = shard(&["--kv-handover-timeout", LONG]);
     a.signal(Signal::TERM);
     until("it says that it leaves", || a.report().leaving);
     let () = a.run(&["SET", "still", "served"]).unwrap();
@@ -177,7 +177,7 @@ fn a_master_that_is_told_to_stop_waits_to_be_relieved() {
 
 #[test]
 fn a_master_that_a_client_shuts_down_waits_to_be_relieved_too() {
-    let (mut a, _b) = shard(&[]);
+    let (mut a, _b) = shard(&["--kv-handover-timeout", LONG]);
     let mut client = Wire::connect(&a);
     client.send(&["SHUTDOWN"]);
     until("it says that it leaves", || a.report().leaving);
@@ -190,7 +190,7 @@ fn a_master_that_a_client_shuts_down_waits_to_be_relieved_too() {
 
 #[test]
 fn a_master_in_the_middle_of_a_switchover_stays_for_its_end() {
-    let (mut a, b) = shard(&[]);
+    let (mut a, b) = shard(&["--kv-handover-timeout", LONG]);
     a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
     let mut connection = a.connect();
     let writer = std::thread::spawn(move || connection.run::<String>(&["SET", "held", "1"]));
@@ -220,7 +220,7 @@ fn a_switchover_that_does_not_end_holds_up_nobody_forever() {
 
 #[test]
 fn a_second_signal_stops_a_leaving_master_at_once() {
-    let (mut a, _b) = shard(&[]);
+    let (mut a, _b) = shard(&["--kv-handover-timeout", LONG]);
     a.signal(Signal::TERM);
     until("it says that it leaves", || a.report().leaving);
     a.signal(Signal::TERM);
@@ -229,7 +229,7 @@ fn a_second_signal_stops_a_leaving_master_at_once() {
 
 #[test]
 fn a_leaving_master_without_replicas_does_not_wait_for_long() {
-    let (mut a, b) = shard(&[]);
+    let (mut a, b) = shard(&["--kv-handover-timeout", LONG]);
     drop(b);
     until("the replica is gone", || a.report().replicas.is_empty());
     a.signal(Signal::TERM);

@@ -151,7 +151,7 @@ fn commands_are_described_as_redis_does() {
 #[test]
 fn functions_are_backed_up_without_data() {
     const LIBRARY: &str = "#!lua name=l\nredis.register_function('f', function() return 1 end)";
-    let node = Process::node(&["--repl-timeout", "3600"]);
+    let node = Process::node(&[]);
     let mut client = node.connect();
     let () = client.run(&["SET", "k", "v"]).unwrap();
     let () = client.run(&["FUNCTION", "LOAD", LIBRARY]).unwrap();

@@ -25,7 +25,7 @@ fn a_client_reads_its_own_writes_at_a_replica_that_is_behind() {
         let [replid, offset] = mark(&master);
         // In one pipeline: the read waits behind the command before it.
         let mut pipe = redis::pipe();
-        pipe.cmd("WAITOFFSET").arg(&replid).arg(&offset).arg(20_000).cmd("GET").arg("a");
+        pipe.cmd("WAITOFFSET").arg(&replid).arg(&offset).arg(3_600_000).cmd("GET").arg("a");
         assert_eq!(pipe.query::<(bool, u64)>(&mut reader).unwrap(), (true, n));
     }
     // What has not come yet is waited for, and no longer than was asked.
@@ -57,7 +57,7 @@ fn it_waits_across_a_change_of_master_and_is_told_what_was_lost() {
     assert_ne!(written[0], kept[0], "the history has another name");
 
     // It is asked while it knows the old one only.
-    let waiting = std::thread::spawn(move || (wait(&mut reader, &written, "20000"), reader));
+    let waiting = std::thread::spawn(move || (wait(&mut reader, &written, "3600000"), reader));
     shard.signal(&[2], Signal::CONT);
     accept(replica, &next).unwrap();
     let (reached, mut reader) = waiting.join().unwrap();

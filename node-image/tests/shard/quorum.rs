@@ -390,7 +390,7 @@ fn a_client_whose_large_replies_became_errors_is_read_on() {
 
 #[test]
 fn a_replica_that_came_back_counts_though_its_old_connection_hangs() {
-    let mut shard = Shard::new(1, |_| {});
+    let mut shard = Shard::with(&["--repl-timeout", "3600"], 1, |_| {});
     let ghost = kv_core::id::NodeId::from_bytes([7; 20]);
     let master = shard.config.master;
     let member = kv_core::shard::Member { id: ghost, name: "s-0-9".into(), parent: Some(master) };

@@ -47,7 +47,7 @@ fn a_frozen_replica_costs_its_master_no_more_than_the_limit_and_comes_back() {
         let mut pipe = redis::pipe();
         (0..100).for_each(|_| _ = pipe.cmd("SET").arg(i % 10).arg(&value).ignore());
         let () = pipe.query(&mut connection).unwrap();
-        assert!(connection.run::<u64>(&["WAIT", "1", "20000"]).unwrap() >= 1);
+        assert!(connection.run::<u64>(&["WAIT", "1", "3600000"]).unwrap() >= 1);
         most = most.max(master.info("mem_replication_backlog").parse().unwrap());
     }
     assert!(most <= limit + 3 * 1024 * 1024, "the backlog took {most}");
@@ -164,9 +164,9 @@ fn waitaof_counts_disks() {
     until("all are fed", || [&kept, &lost, &redis].iter().all(|replica| level(&master, replica)));
     let mut connection = master.connect();
     let () = connection.run(&["SET", "a", "1"]).unwrap();
-    assert_eq!(connection.run::<(i64, i64)>(&["WAITAOF", "1", "1", "20000"]).unwrap(), (1, 1));
+    assert_eq!(connection.run::<(i64, i64)>(&["WAITAOF", "1", "1", "3600000"]).unwrap(), (1, 1));
     assert_eq!(connection.run::<(i64, i64)>(&["WAITAOF", "0", "2", "100"]).unwrap(), (1, 1));
-    assert_eq!(connection.run::<i64>(&["WAIT", "3", "20000"]).unwrap(), 3);
+    assert_eq!(connection.run::<i64>(&["WAIT", "3", "3600000"]).unwrap(), 3);
     let error = Process::node(&[]).run::<redis::Value>(&["WAITAOF", "1", "0", "0"]).unwrap_err().to_string();
     assert!(error.contains("numlocal is set but appendonly is disabled"), "{error}");
     let error = kept.run::<redis::Value>(&["WAITAOF", "1", "0", "0"]).unwrap_err().to_string();

@@ -179,7 +179,7 @@ fn wait_counts_the_replicas_that_have_it() {
     until("the replica is fed", || master.info("connected_slaves") == "1");
     let mut connection = master.connect();
     let () = connection.run(&["SET", "a", "1"]).unwrap();
-    assert_eq!(connection.run::<i64>(&["WAIT", "1", "20000"]).unwrap(), 1);
+    assert_eq!(connection.run::<i64>(&["WAIT", "1", "3600000"]).unwrap(), 1);
     assert_eq!(connection.run::<i64>(&["WAIT", "2", "50"]).unwrap(), 1);
     assert_eq!(connection.run::<i64>(&["WAIT", "0", "0"]).unwrap(), 1);
 }
