@@ -118,7 +118,7 @@ impl Store {
         let mut state = State::default();
         for entry in std::fs::read_dir(dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            if entry.file_name().to_string_lossy().starts_with("temp-") {
+            if is_temporary(&entry.file_name().to_string_lossy()) {
                 // What a crash has left. If it cannot be removed, it only takes space.
                 drop(std::fs::remove_file(entry.path()).or_else(|_| std::fs::remove_dir_all(entry.path())));
             } else if let Some((segment, len)) = Segment::open(entry.path())? {
@@ -288,6 +288,14 @@ impl Store {
     pub fn notify(&self) {
         (self.0.notify)();
     }
+}
+
+/// Whether a node has created this temporary file: a scratch file, a discarded AOF, or an unfinished owner file.
+fn is_temporary(name: &str) -> bool {
+    name.strip_prefix("temp-").is_some_and(|rest| {
+        let is_scratch = rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_scratch || rest == "discarded" || rest.ends_with("-owner")
+    })
 }
 
 /// While it exists, no segment is deleted that has had a live record since it was made.

@@ -116,8 +116,13 @@ pub(crate) fn remove_abandoned(dir: &Path, mine: impl Fn(&str) -> bool) -> io::R
     Ok(())
 }
 
+/// Whether this is the path of a file that [`NewFile`] has not completed.
+pub(crate) fn is_temporary(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| target_of(&name.to_string_lossy()).is_some())
+}
+
 /// The name of the target of a temporary file. `None` if this is not the name of a temporary file.
-fn target_of(name: &str) -> Option<&str> {
+pub(crate) fn target_of(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix("temp-")?.splitn(3, '-');
     parts.next()?.parse::<u64>().ok()?;
     parts.next()?.parse::<u64>().ok()?;

@@ -6,6 +6,7 @@ mod advisories;
 mod blocking;
 mod blooms;
 mod busy_scripts;
+mod cleanup;
 mod cli;
 mod clients;
 #[path = "../commands/mod.rs"]

@@ -4,7 +4,7 @@ mod commands;
 mod faults;
 mod memory;
 mod parts;
-mod restarts;
+pub mod restarts;
 mod space;
 
 use redis::Value;

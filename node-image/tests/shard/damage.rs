@@ -6,10 +6,14 @@ use kv_core::control::NodeState;
 
 use crate::support::shard::{Shard, streaming};
 use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use crate::support::{Process, tiering, until};
 
 fn shard() -> Shard {
-    let shard = Shard::with(&["--appendonly", "yes"], 1, |config| {
+    shard_with(&[])
+}
+
+fn shard_with(args: &[&str]) -> Shard {
+    let shard = Shard::with(&[&["--appendonly", "yes"], args].concat(), 1, |config| {
         (config.failover.down_after_ms, config.failover.lease_ms) = (600_000, 500_000);
     });
     for key in 0..20 {
@@ -116,4 +120,19 @@ fn a_node_without_the_data_of_its_shard_tells_no_proxy_that_there_are_no_keys() 
         assert!(proxy.run(command).contains("CLUSTERDOWN The cluster is down"), "{command}");
     }
     assert_eq!(node.run::<u32>(&["DBSIZE"]).unwrap(), 0);
+}
+
+#[test]
+fn a_tiered_replica_without_its_aof_sets_its_values_aside_and_resyncs() {
+    let mut shard = shard_with(&tiering::TIERED);
+    tiering::write(shard.master(), 0..tiering::KEYS, 0);
+    until("the replica has values on disk", || !tiering::segments(&shard.nodes[1]).is_empty());
+    stop_with_files(&mut shard);
+    let replica = &mut shard.nodes[1];
+    let (segments, damaged) = (tiering::segments(replica), replica.dir.path().join("damaged"));
+    std::fs::remove_dir_all(replica.dir.path().join("appendonlydir")).unwrap();
+    replica.restart();
+    until("it follows again", || streaming(replica));
+    assert!(segments.iter().all(|segment| damaged.join(segment.file_name().unwrap()).exists()));
+    assert_eq!(tiering::digest(&shard.nodes[1]), tiering::digest(shard.master()));
 }

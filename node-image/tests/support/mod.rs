@@ -148,6 +148,12 @@ impl Process {
         self.child = spawn(&self.program, &self.args, &self.dir);
     }
 
+    /// Starts it again with more arguments from now on, and does not wait.
+    pub fn spawn_again_with(&mut self, args: &[&str]) {
+        self.args.extend(args.iter().map(ToString::to_string));
+        self.spawn_again();
+    }
+
     pub fn restart(&mut self) {
         self.spawn_again();
         assert!(self.wait_until_up(), "its port was taken meanwhile");

@@ -217,7 +217,7 @@ pub(super) fn read_manifest(location: &AofLocation) -> Result<Option<Manifest>, 
 
 /// Called if there is no manifest. A new append-only file first has an empty incr file without a manifest. If it is
 /// switched on while the node serves, it has an incr file with data but no base until the first base is complete. So
-/// only a lost manifest leaves both a base and data behind.
+/// only a lost manifest leaves both a base and data behind, or a base other than the first.
 fn no_manifest(location: &AofLocation, path: PathBuf) -> Result<Option<Manifest>, LoadError> {
     let strays = match location.strays(&Manifest::default()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -235,7 +235,9 @@ fn no_manifest(location: &AofLocation, path: PathBuf) -> Result<Option<Manifest>
     if !strays.iter().any(is_base) {
         return Ok(None);
     }
-    match strays.into_iter().find(holds_data) {
+    let first_base = location.path(&location.base(1));
+    let later_base = || strays.iter().find(|stray| is_base(stray) && **stray != first_base);
+    match strays.iter().find(|stray| holds_data(stray)).or_else(later_base).cloned() {
         Some(stray) => Err(LoadError::NoManifest { path, stray }),
         None => Ok(None),
     }

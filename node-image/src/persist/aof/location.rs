@@ -66,12 +66,37 @@ impl AofLocation {
         for entry in std::fs::read_dir(&self.dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let ours = self.is_part(&name) || (name.starts_with("temp-") && name.contains(&self.name));
+            let ours = self.is_part(&name) || self.is_unfinished(&name);
             if ours && !manifest.needs(&name) {
                 strays.push(entry.path());
             }
         }
         Ok(strays)
+    }
+
+    /// Whether this is the name of a temporary file of this AOF. Other AOFs may share the directory.
+    fn is_unfinished(&self, name: &str) -> bool {
+        fs::target_of(name).is_some_and(|target| {
+            self.is_part(target)
+                || matches!(target.strip_prefix(&self.name), Some(".manifest" | ".manifest.values"))
+        })
+    }
+
+    /// Renames the non-empty parts of an AOF without a manifest, which a new AOF would overwrite. They are
+    /// either left from an interrupted creation, or all that remains of the data.
+    pub(super) fn preserve_orphans(&self) -> io::Result<()> {
+        for path in self.strays(&Manifest::default())? {
+            if !fs::is_temporary(&path) && std::fs::metadata(&path)?.len() > 0 {
+                let renamed = path.with_added_extension(format!("orphaned-{:08x}", fastrand::u32(..)));
+                std::fs::rename(&path, &renamed)?;
+                crate::warning!(
+                    "No manifest lists {}; it was not loaded, and is now {}",
+                    path.display(),
+                    renamed.display()
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Whether this is the name of a base or an incr file.

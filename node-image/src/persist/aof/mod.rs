@@ -17,6 +17,7 @@ mod log;
 mod manifest;
 mod replay;
 mod rewrite;
+mod values;
 
 #[cfg(test)]
 mod damage;
@@ -36,6 +37,7 @@ pub use location::AofLocation;
 pub use log::FsyncPolicy;
 pub use manifest::{ListedFile, Manifest, ManifestError};
 pub(crate) use replay::ReplayError;
+pub(crate) use values::{ForeignValues, ValuesDir};
 
 use super::fs;
 use super::rdb::Aux;
@@ -147,6 +149,9 @@ impl Aof {
             let path = location.manifest_path();
             return Err(AofError::io("replace", &path, io::ErrorKind::AlreadyExists.into()));
         }
+        location
+            .preserve_orphans()
+            .map_err(|source| AofError::io("rename files in", location.dir(), source))?;
         let (base, incr) = (location.base(1), location.incr(1));
         let pin = keyspace.store().map(Store::pin);
         save_now(keyspace, &location.path(&base), &Aux { aof_base: true, ..aux.clone() }, base_options)?;
@@ -444,7 +449,12 @@ fn publish(location: &AofLocation, manifest: &Manifest) -> Result<(), AofError> 
 /// manifest may be on the disk, so the values of both stay.
 fn publish_base(location: &AofLocation, manifest: &Manifest, pin: Option<&Pin>) -> Result<(), AofError> {
     pin.into_iter().for_each(Pin::keep);
-    publish(location, manifest).map(|()| pin.into_iter().for_each(Pin::keep_only))
+    publish(location, manifest)?;
+    if let Some(pin) = pin {
+        ValuesDir::of(location).claim();
+        pin.keep_only();
+    }
+    Ok(())
 }
 
 /// Removes files on a separate thread, because removing large files takes a while.

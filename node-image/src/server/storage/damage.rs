@@ -112,11 +112,15 @@ impl Server {
                  data by deleting this node's volume"
             ))));
         };
-        // The folder goes last: without it, the next start would load one of the older files.
+        // Without the AOF, the next start would load one of the older files, so those go first.
         let location = self.log.file().location();
-        let paths = [self.storage.persistence.dump.clone(), location.single(), location.dir().to_owned()];
+        let values = self.is_tiered().then(|| aof::ValuesDir::of(location));
+        let mut paths =
+            vec![self.storage.persistence.dump.clone(), location.single(), location.dir().to_owned()];
+        paths.extend(values.iter().flat_map(aof::ValuesDir::segments));
         let kept = aside::set_aside(&self.config.dir(), &paths)
             .map_err(|error| io::Error::other(format!("{what}, and cannot be set aside: {error}")))?;
+        values.iter().for_each(aof::ValuesDir::release);
         let fate = kept.map_or_else(
             || "were deleted, as the disk has no room to keep them".to_owned(),
             |folder| format!("are now in {}", folder.display()),

@@ -83,7 +83,10 @@ impl Server {
     /// Loads the files, see [`Server::load_files`]. Clients that connect in the meantime are told to wait.
     /// Fails if the files cannot be loaded, or if the process is asked to end before they are.
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
-        self.free_unnamed_segments();
+        let loads_aof = self.loads_aof();
+        if let Some(ownership) = self.storage.value_ownership() {
+            ownership.acquire(self.log.file().location(), loads_aof).map_err(aof::LoadError::from)?;
+        }
         let began = Clock::now();
         self.storage.loading = Some(Loading { began, total_bytes: self.bytes_on_disk(), loaded_bytes: 0 });
         // As in Valkey, what has expired in an append-only file is left to active expiry, and is counted there.
@@ -185,6 +188,9 @@ impl Server {
             }
             return Ok(());
         };
+        if let Some(ownership) = self.storage.value_ownership() {
+            ownership.confirm().map_err(aof::LoadError::from)?;
+        }
         if let Some(cut) = &loaded.cut {
             warning!("{}: a torn tail of {} bytes was cut off", cut.path.display(), cut.bytes);
         }
@@ -194,6 +200,7 @@ impl Server {
             loaded.commands
         );
         self.storage.restored_db = db;
+        self.storage.has_loaded_aof = true;
         self.log.restore(loaded.replid.clone(), loaded.offset);
         self.routing.restore_write_epoch(loaded.write_epoch);
         let aof = Aof::resume(location, policy, loaded)?;
@@ -220,12 +227,11 @@ impl Server {
                 self.keyspace = loaded.keyspace.grouped_by(self.keyspace.groups());
                 self.keyspace.set_dialect(self.tunables.dialect);
                 self.keyspace.tune(self.tunables.data);
-                // The segments that this base does not name were written after it.
-                self.keyspace
-                    .store()
-                    .iter()
-                    .filter(|_| self.storage.loading.is_some())
-                    .for_each(|store| store.pin().keep_only());
+                if self.storage.loading.is_some()
+                    && let Some(ownership) = self.storage.value_ownership()
+                {
+                    ownership.base_loaded(self.log.file().location());
+                }
                 self.take_libraries(&loaded.aux.functions);
                 Ok(())
             }

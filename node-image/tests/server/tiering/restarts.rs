@@ -8,7 +8,7 @@ use crate::support::tiering::{
 use crate::support::{Process, until};
 
 /// A node with three times its `maxmemory`, of which the append-only file has only the base.
-fn rewritten() -> Process {
+pub fn rewritten() -> Process {
     let node = Process::node(&[&TIERED[..], &["--appendonly", "yes"]].concat());
     fill_rare_types(&node);
     write(&node, 0..KEYS, 0);
@@ -17,7 +17,7 @@ fn rewritten() -> Process {
     node
 }
 
-pub(super) fn rewrite(node: &Process) {
+pub fn rewrite(node: &Process) {
     until("no rewrite is under way", || node.run::<()>(&["BGREWRITEAOF"]).is_ok());
     until("the file is rewritten", || {
         node.info("aof_rewrite_scheduled") == "0" && node.info("aof_rewrite_in_progress") == "0"

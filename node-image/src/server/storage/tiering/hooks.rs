@@ -1,7 +1,6 @@
 //! Where the server calls [`Tiering`], and what it does for it. Without tiering these calls have no effect.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use kv_core::directive::Settings;
@@ -15,11 +14,9 @@ use crate::command::{Args, CommandResult, CommandSpec};
 use crate::health::Metric;
 use crate::keyspace::Policy;
 use crate::keyspace::tier::Tier;
+use crate::persist::aof::{ForeignValues, ValuesDir};
 use crate::server::{Blocked, ClientKey, Server};
 use crate::warning;
-
-/// The folder of the segments, in `dir`.
-const FOLDER: &str = "values";
 
 /// For how long a record must be unreadable before a replica gives up its data.
 const LASTING: Duration = Duration::from_secs(3);
@@ -32,6 +29,8 @@ const REPLICAS_PART: u64 = 4;
 pub(crate) enum TieringError {
     #[error(transparent)]
     Open(#[from] OpenError),
+    #[error(transparent)]
+    Foreign(#[from] ForeignValues),
     #[error("the data take {data} bytes, and do not fit maxmemory: raise it, or delete keys")]
     TooLarge { data: u64 },
 }
@@ -58,26 +57,25 @@ impl Server {
         Some(work(self.storage.tiering.as_deref_mut()?, node))
     }
 
-    fn values_dir(&self) -> PathBuf {
-        self.config.dir().join(FOLDER)
+    fn values_dir(&self) -> ValuesDir {
+        ValuesDir::of(self.log.file().location())
     }
 
     /// Opens the folder of values at the start. The files may name values in it even if tiering is off.
     pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
         let is_on = self.config.settings.bool("kv-tiering");
-        if is_on || std::fs::read_dir(self.values_dir()).is_ok_and(|mut entries| entries.next().is_some()) {
+        if is_on || self.values_dir().segments().next().is_some() {
             match self.open_tiering() {
                 Err(OpenError::Taken(_)) if !is_on => {}
-                other => other?,
+                other => self.storage.tiering = Some(other?),
             }
         }
         self.retune_tiering();
         Ok(())
     }
 
-    fn open_tiering(&mut self) -> Result<(), OpenError> {
-        self.storage.tiering = Some(Box::new(Tiering::open(&self.values_dir(), self.mailbox())?));
-        Ok(())
+    fn open_tiering(&self) -> Result<Box<Tiering>, OpenError> {
+        Tiering::open(&self.values_dir().path(), self.mailbox()).map(Box::new)
     }
 
     /// Takes the steps of a change of `kv-tiering` that can fail.
@@ -85,7 +83,12 @@ impl Server {
         let (data, max) =
             (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
         match (wanted.bool("kv-tiering"), self.storage.tiering.is_some()) {
-            (true, false) => Ok(self.open_tiering()?),
+            (true, false) => {
+                let mut tiering = self.open_tiering()?;
+                tiering.ownership.acquire(self.log.file().location(), false)?;
+                self.storage.tiering = Some(tiering);
+                Ok(())
+            }
             (false, true) if max > 0 && data > room::target(max) && self.keyspace.uses_disk() => {
                 Err(TieringError::TooLarge { data })
             }
@@ -220,10 +223,12 @@ impl Server {
     pub(in crate::server) fn tend_tiering(&mut self) {
         let Some(tiering) = &mut self.storage.tiering else { return };
         if let Some(is_calm) = tiering.begin_period(self.clock.instant, self.stats.dirty) {
+            let has_aof = self.log.file().is_in_use();
+            tiering.ownership.track(has_aof.then(|| self.log.file().location()));
             self.retune_tiering();
-            if !self.log.file().is_in_use() {
-                self.free_unnamed_segments();
-            } else if self.with_tiering(|tiering, node| tiering.wants_rewrite(node, is_calm)) == Some(true) {
+            if has_aof
+                && self.with_tiering(|tiering, node| tiering.wants_rewrite(node, is_calm)) == Some(true)
+            {
                 self.log.file_mut().schedule_rewrite();
             }
             self.replace_damaged_data();
@@ -272,12 +277,6 @@ impl Server {
         }
     }
 
-    /// Frees the segments of an earlier process, or of an earlier append-only file, if there is no such file now.
-    pub(in crate::server) fn free_unnamed_segments(&self) {
-        let is_gone = || self.log.file().location().manifest_path().try_exists().is_ok_and(|exists| !exists);
-        self.storage.tiering.iter().filter(|_| is_gone()).for_each(|tiering| tiering.store.keep_nothing());
-    }
-
     /// Has a replica with an unreadable value ask for a full synchronisation.
     fn replace_damaged_data(&mut self) {
         if let Some(why) = self.tiering().and_then(|tiering| tiering.damage(LASTING))
@@ -293,14 +292,18 @@ impl Server {
     pub(in crate::server) fn discard_files(&mut self) {
         warning!("The volume has no room for the parent's data beside the old ones: these are deleted first");
         self.close_aof();
-        let (dir, temp) = (self.log.file().location().dir(), self.values_dir().join("temp-discarded"));
+        let values = self.values_dir();
+        values.release(); // first, so that a crash does not leave segments whose owner is missing
+        let (dir, temp) = (self.log.file().location().dir(), values.path().join("temp-discarded"));
         let _ = std::fs::remove_dir_all(&temp); // there seldom is one
         let moved =
             std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&self.config.dir()));
         if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
             warning!("Cannot delete {}: {error}", dir.display());
         }
-        self.free_unnamed_segments();
+        if let Some(tiering) = self.tiering().filter(|_| dir.try_exists().is_ok_and(|exists| !exists)) {
+            tiering.store.keep_nothing();
+        }
     }
 }
 

@@ -5,6 +5,7 @@ mod fetching;
 mod hooks;
 mod long_replies;
 mod many_values;
+mod ownership;
 mod pressure;
 mod readers;
 mod report;
@@ -24,6 +25,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub(crate) use fetching::Fetching;
 pub(crate) use warming::WARM;
 
+pub(super) use self::ownership::Ownership;
 use super::eviction::used_memory;
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
@@ -36,6 +38,7 @@ use crate::warning;
 pub(crate) struct Tiering {
     store: Arc<Store>,
     parts: Arc<Parts>,
+    pub(super) ownership: Ownership,
     /// `kv-tiering`. Without it values only come back.
     is_on: bool,
     /// `kv-tiering-all-cold`
@@ -83,6 +86,7 @@ impl Tiering {
         let store = Store::open(dir, move || for_store.wake())?;
         Ok(Self {
             parts: Parts::new(Arc::clone(&store)),
+            ownership: Ownership::new(Arc::clone(&store)),
             long_replies: Vec::new(),
             store,
             is_on: false,
