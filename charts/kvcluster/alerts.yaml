@@ -47,6 +47,13 @@ KvMasterLost:
   expr: time() - max by (namespace, kvcluster) (kv_cluster_last_failover_timestamp_seconds{SCOPE}) < THRESHOLD
   summary: A master was lost and replaced.
   description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} lost a master. `kubectl kv receipts` says why, and whether writes were lost."
+KvDataLost:
+  severity: critical
+  for: 0s
+  threshold: 3600
+  expr: time() - max by (namespace, kvcluster) (kv_cluster_last_data_loss_timestamp_seconds{SCOPE, extent!="unknown"}) < THRESHOLD
+  summary: A shard restarted with less data than it had.
+  description: "A shard of {{ $labels.namespace }}/{{ $labels.kvcluster }} lost data. `kubectl kv receipts` shows which shard, and how much."
 KvOperatorDown:
   severity: critical
   for: 2m

@@ -30,6 +30,8 @@ pub mod slot;
 pub mod source;
 pub mod spec;
 pub mod standing;
+#[doc(hidden)]
+pub mod terms;
 pub mod topology;
 pub mod users;
 

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::control::{NodeReport, Usage, digest};
+use crate::terms::{ReportWithTerms, TermHistory};
 
 /// The numbers of a report that change with traffic and time. No decision depends on whether they have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ pub enum Answer {
 struct Whole<'a> {
     digest: &'a str,
     #[serde(flatten)]
-    report: &'a NodeReport,
+    report: ReportWithTerms<'a>,
 }
 
 /// The digest of a report, if the node sends one.
@@ -103,14 +104,24 @@ const SHORT: &[u8] = br#"{"since":"#;
 ///
 /// # Errors
 /// If the report cannot be written as JSON.
-pub fn answer(mut report: NodeReport, since: Option<&str>) -> Result<Vec<u8>, serde_json::Error> {
+pub fn answer(report: NodeReport, since: Option<&str>) -> Result<Vec<u8>, serde_json::Error> {
+    answer_with_terms(report, &TermHistory::default(), since)
+}
+
+/// Like [`answer`], with the node's term history. Not part of the public API.
+#[doc(hidden)]
+pub fn answer_with_terms(
+    mut report: NodeReport,
+    terms: &TermHistory,
+    since: Option<&str>,
+) -> Result<Vec<u8>, serde_json::Error> {
     let pulse = Pulse::take(&mut report);
-    let digest = digest(&serde_json::to_vec(&report)?);
+    let digest = digest(&serde_json::to_vec(&ReportWithTerms { report: &report, terms })?);
     if since == Some(&digest) {
         return serde_json::to_vec(&Short { since: digest, pulse });
     }
     pulse.put(&mut report);
-    serde_json::to_vec(&Whole { digest: &digest, report: &report })
+    serde_json::to_vec(&Whole { digest: &digest, report: ReportWithTerms { report: &report, terms } })
 }
 
 impl Answer {

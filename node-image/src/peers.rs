@@ -14,6 +14,7 @@ use std::time::Duration;
 use kv_core::control::NodeReport;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::opinion::Trouble;
+use kv_core::terms::TermHistory;
 
 use crate::outside::{Address, Connection, OutsideError, connect};
 
@@ -62,6 +63,8 @@ pub struct Answer {
     pub epoch: Epoch,
     /// What it answered, or why it did not.
     pub report: Result<Box<NodeReport>, Trouble>,
+    /// The term history in its report.
+    pub(crate) terms: TermHistory,
     /// Goes with the answer: the data thread has taken it in.
     _untaken: Arc<()>,
 }
@@ -111,11 +114,15 @@ fn ask_on(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, tell: &
     loop {
         let mut pause = UNTAKEN;
         if Arc::strong_count(&untaken) == 1 {
-            let (asked_ms, report) = ask(&mut connection, &target);
+            let (asked_ms, outcome) = ask(&mut connection, &target);
+            let (report, terms) = match outcome {
+                Ok((report, terms)) => (Ok(report), terms),
+                Err(trouble) => (Err(trouble), TermHistory::default()),
+            };
             let behind = report.as_ref().is_ok_and(|report| is_behind(report, target.epoch));
             pause = if behind { soon.min(target.interval) } else { target.interval };
             soon = if behind { pause * 2 } else { SOON };
-            tell(Answer { id, asked_ms, epoch: target.epoch, report, _untaken: Arc::clone(&untaken) });
+            tell(Answer { id, asked_ms, epoch: target.epoch, report, terms, _untaken: Arc::clone(&untaken) });
         }
         match news.recv_timeout(pause) {
             Ok(new) => {
@@ -137,7 +144,7 @@ fn is_behind(report: &NodeReport, epoch: Epoch) -> bool {
 
 /// Asks once, and if a connection of before is of no use any more, once more over a new one: only that tells why a node does
 /// not answer. Returns when it was asked that.
-fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Box<NodeReport>, Trouble>) {
+fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pong, Trouble>) {
     let asked_ms = clock_ms();
     if let Some(present) = connection {
         match ping(present, target) {
@@ -155,9 +162,12 @@ fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Box
     (asked_ms, answer.map_err(|error| trouble(&error)))
 }
 
-fn ping(connection: &mut Connection, target: &Target) -> Result<Box<NodeReport>, OutsideError> {
+type Pong = (Box<NodeReport>, TermHistory);
+
+fn ping(connection: &mut Connection, target: &Target) -> Result<Pong, OutsideError> {
     let (shard, me, epoch) = (target.shard.to_string(), target.me.to_string(), target.epoch.to_string());
-    connection.call_json(&["KV", "PING", &target.uid.0, &shard, &me, &epoch])
+    let json = connection.call(&["KV", "PING", &target.uid.0, &shard, &me, &epoch])?;
+    Ok((serde_json::from_slice(&json)?, TermHistory::in_report(&json)))
 }
 
 /// Whether the node answered, and not with what was asked for.

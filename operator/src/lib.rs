@@ -20,6 +20,7 @@ pub mod object;
 pub mod provider;
 pub mod quote;
 mod rebuild;
+mod restarts;
 mod restore;
 #[cfg(test)]
 mod testing;

@@ -67,6 +67,7 @@ impl World {
                 let told = self.ledger.acknowledge(shard, epoch, write, promises);
                 told.unwrap_or_else(|broken| panic!("{}: {broken}\n{}", self.nodes[i].name, self.history()));
                 self.assert_only_one_serves(i, write);
+                self.losses.entry(shard).or_default().acknowledge(&self.nodes[i], write);
             }
         }
     }

@@ -21,7 +21,9 @@ pub struct Climate {
     pub syncs: bool,
     /// The number of shards at the most.
     shards: u16,
-    reshards: bool,
+    pub reshards: bool,
+    /// All nodes of a shard stop at once.
+    pub blackouts: bool,
     resizes: bool,
     crashes: bool,
     freezes: bool,
@@ -52,6 +54,7 @@ impl Climate {
             keeps_volumes: mostly(),
             busy: !mostly(),
             disasters,
+            blackouts: false,
             shards: rng.u16(1..=4),
         }
     }
@@ -142,6 +145,9 @@ impl World {
         }
         if self.climate.disasters && self.one_in(200) {
             self.devastate();
+        }
+        if self.climate.blackouts && self.one_in(200) {
+            self.black_out();
         }
         // Only replicas that the master feeds itself acknowledge.
         if self.spec.acknowledge.holds_replies() {

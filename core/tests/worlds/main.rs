@@ -4,7 +4,7 @@
 //! Checked throughout: once a write was acknowledged under an epoch, none is under an older one, and no slot is served by two
 //! shards (M); an epoch has one config; whoever goes on with a stream has its past; no read is stale. In the end: no promised
 //! write is lost (L), each key is found exactly once (K), and the cluster is as specified (E). Each seed also has an archive
-//! (`backups.rs`).
+//! (`backups.rs`). Loss reports must be true and complete (`losses.rs`).
 //!
 //! `WORLD=7 cargo test -p kv-core --test worlds` replays one world, `SEEDS=20000` tries that many, `FROM=20000` begins there.
 
@@ -17,6 +17,7 @@ mod data;
 mod disaster;
 mod faults;
 mod ledger;
+mod losses;
 mod moves;
 mod moving;
 mod node;
@@ -39,7 +40,12 @@ const ENOUGH: usize = 8;
 /// Returns how many writes were acknowledged, and how many reads were answered.
 fn run(seed: u64) -> (u64, u64) {
     backups::run(seed);
-    let mut world = World::new(seed);
+    let world = simulate(World::new(seed));
+    (world.ledger.acked, world.ledger.answered)
+}
+
+/// Runs a world with faults, then without them until it has converged.
+fn simulate(mut world: World) -> World {
     for _ in 0..800 {
         world.tick();
     }
@@ -49,7 +55,8 @@ fn run(seed: u64) -> (u64, u64) {
         quiet = if world.tick() { quiet + 1 } else { 0 };
         if quiet == 60 {
             world.assert_all_kept();
-            return (world.ledger.acked, world.ledger.answered);
+            world.assert_losses_reported();
+            return world;
         }
     }
     panic!("it does not become quiet: {:#?}\n{}", world.plans, world.history());
@@ -104,4 +111,20 @@ fn every_world_is_safe_and_converges() {
         answered > seeds * 50,
         "{answered} reads were answered in {seeds} worlds: too few to tell anything"
     );
+}
+
+#[test]
+fn every_restart_that_loses_data_is_reported() {
+    let from = number("FROM").unwrap_or(0);
+    let seeds = number("WORLD").map_or(from..from + number("SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let mut lossy_restarts = 0;
+    for seed in seeds.clone() {
+        let mut world = World::new(seed);
+        (world.climate.blackouts, world.climate.reshards, world.climate.disasters) = (true, false, false);
+        let outcome = std::panic::catch_unwind(|| simulate(world));
+        let world = outcome.unwrap_or_else(|_| panic!("replay with WORLD=N, N one of [{seed}]"));
+        lossy_restarts += world.losses.values().map(losses::LossOracle::lossy_restarts).sum::<usize>();
+    }
+    println!("{lossy_restarts} restarts lost data");
+    assert!(lossy_restarts >= seeds.count() / 2, "too few restarts lost data to test anything");
 }

@@ -13,6 +13,7 @@ use kv_core::quorum::Acknowledge;
 use kv_core::shard::{ClusterMap, Role, ShardConfig};
 use kv_core::slot::SlotSet;
 use kv_core::standing::{Standing, Unaccepted};
+use kv_core::terms::{Predecessor, Term, TermHistory};
 
 use crate::data::{Data, Entry, loads};
 use crate::moves::Moves;
@@ -54,7 +55,10 @@ pub struct Node {
     pub map: Option<ClusterMap>,
     /// How much of the stream survives a crash.
     pub synced: usize,
+    pub terms: TermHistory,
     // In memory.
+    /// The term in which this process is the master.
+    pub term: Option<Term>,
     pub data: Data,
     pub worth: DataState,
     pub owners: Owners,
@@ -130,6 +134,8 @@ impl Node {
             config: None,
             map: None,
             synced: 0,
+            terms: TermHistory::default(),
+            term: None,
             data: Data::default(),
             worth: DataState::Empty,
             owners: Owners::default(),
@@ -211,6 +217,7 @@ impl Node {
             renewing: self.renewing,
             config: self.config.take(),
             map: self.map.take(),
+            terms: std::mem::take(&mut self.terms),
             synced: self.data.len(),
             loads: std::mem::take(&mut self.loads),
             forgot: self.forgot,
@@ -291,6 +298,7 @@ impl Node {
         self.renewing = false;
         self.confirmed = true;
         self.paused_until = 0;
+        self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
         self.owners = Owners::of(self.config.as_ref(), self.map.as_ref());
         let same_voters = before.as_ref().is_some_and(|old| {
             old.electorates().collect::<Vec<_>>() == config.electorates().collect::<Vec<_>>()

@@ -9,6 +9,7 @@ use kv_core::plan::{
     Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote, plan,
 };
 use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_core::terms::{RestartMonitor, TermHistory};
 
 use crate::node::{Node, Place};
 use crate::world::{World, say};
@@ -30,12 +31,14 @@ pub struct Operator {
     heard: BTreeMap<Place, Heard>,
     /// Since when nodes have been in sync.
     steady: BTreeMap<Place, u64>,
+    monitors: BTreeMap<u16, RestartMonitor>,
 }
 
 /// What an operator knows of a node.
 struct Heard {
     life: (NodeId, u32),
     report: Option<NodeReport>,
+    terms: TermHistory,
     at: u64,
     /// When this life of the node was first heard of.
     first: u64,
@@ -58,7 +61,15 @@ enum Message {
 impl Operator {
     pub fn new(since: u64, inherited: BTreeSet<u16>) -> Self {
         let (heard, steady) = (BTreeMap::new(), BTreeMap::new());
-        Self { since, inherited, replaced: None, unseen: BTreeSet::new(), heard, steady }
+        Self {
+            since,
+            inherited,
+            replaced: None,
+            unseen: BTreeSet::new(),
+            heard,
+            steady,
+            monitors: BTreeMap::new(),
+        }
     }
 }
 
@@ -123,12 +134,22 @@ impl World {
         let plan = plan(&self.spec, &observed);
         let violations = check(&self.spec, &observed, &plan);
         assert!(violations.is_empty(), "{violations:#?}\n{:#?}\n{}", plan.shards, self.history());
+        self.report_restarts(&mut operator.monitors, (&observed, &plan), |config| {
+            let mut history = TermHistory::default();
+            for heard in operator.heard.values() {
+                if config.voters().any(|voter| voter.id == heard.life.0) {
+                    history.merge(&heard.terms);
+                }
+            }
+            history
+        });
         let sets = plan.workloads.iter().map(|workload| (workload.shard, workload.nodes)).collect();
         for shard in std::mem::replace(&mut self.sets, sets).into_keys() {
             if !self.sets.contains_key(&shard) {
                 self.votes.remove(&shard);
                 self.retained.remove(&shard);
                 self.ledger.end_shard(shard);
+                self.losses.remove(&shard);
             }
         }
         for shard in &plan.shards {
@@ -162,8 +183,14 @@ impl World {
             let reached = self.operator_reaches(i);
             let node = &self.nodes[i];
             let life = (node.id, node.life);
-            let fresh =
-                || Heard { life, report: None, at: self.now, first: u64::MAX, granted: BTreeMap::new() };
+            let fresh = || Heard {
+                life,
+                report: None,
+                terms: TermHistory::default(),
+                at: self.now,
+                first: u64::MAX,
+                granted: BTreeMap::new(),
+            };
             let heard = operator.heard.entry(node.place()).or_insert_with(fresh);
             let forgotten = self.forgotten.contains(&node.place());
             if heard.life != life && node.running || forgotten && heard.report.is_some() {
@@ -171,6 +198,7 @@ impl World {
             }
             if reached {
                 heard.report = Some(node.report(&self.uid, self.now));
+                heard.terms.clone_from(&node.terms);
                 heard.at = self.now;
                 heard.first = heard.first.min(self.now);
             }
@@ -391,6 +419,7 @@ impl World {
         let Some(j) = self.delivered(id, by) else { return false };
         let history = self.new_number();
         let accepted = self.nodes[j].accept(config, self.now, history);
+        self.losses.entry(config.shard).or_default().note_config(&self.nodes[j]);
         let rivals = |node: &&Node| {
             let other = node.config.as_ref().filter(|other| other.shard == config.shard);
             other.is_some_and(|other| other.epoch == config.epoch && other != config)

@@ -11,6 +11,7 @@ use kv_core::spec::ClusterSpec;
 
 use crate::faults::Climate;
 use crate::ledger::Ledger;
+use crate::losses::LossOracle;
 use crate::node::{Node, Place};
 use crate::operator::{Late, Operator};
 
@@ -31,6 +32,7 @@ pub struct World {
     pub spec: ClusterSpec,
     pub nodes: Vec<Node>,
     pub ledger: Ledger,
+    pub losses: BTreeMap<u16, LossOracle>,
     pub climate: Climate,
     /// Whether faults happen still.
     pub faults: bool,
@@ -83,6 +85,7 @@ impl World {
             spec: climate.first_spec(&mut rng),
             nodes: Vec::new(),
             ledger: Ledger::default(),
+            losses: BTreeMap::new(),
             climate,
             faults: true,
             rng,
@@ -150,6 +153,7 @@ impl World {
                 // It ends in good order, and its successor is started from what is wanted now.
                 let node = &mut self.nodes[i];
                 node.synced = node.data.len();
+                node.end_term();
                 node.crash();
                 node.template = self.template;
             } else if !self.nodes[i].running && self.one_in(40) {
@@ -211,6 +215,7 @@ impl World {
         let [node, other] = self.nodes.get_disjoint_mut([i, j]).expect("two nodes");
         let granted = node.granted.entry(other.id).or_default();
         *granted = asked.max(*granted);
+        node.terms.merge(&other.terms);
         if other.state() == NodeState::Master {
             node.master_answered = node.master_answered.max(asked);
             node.note_caught_up((other.replid, other.data.len()), asked);

@@ -8,6 +8,7 @@ mod changes;
 mod chart;
 mod chores;
 mod dashboard;
+mod data_loss;
 mod drain;
 mod elections;
 mod faults;

@@ -9,6 +9,7 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::pulse;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
+use kv_core::terms::{Predecessor, ReportWithTerms};
 use kv_core::users::Table;
 
 use super::admin::shared;
@@ -112,6 +113,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let before = server.routing.config().map(|config| config.master);
     let was_master = server.routing.state() == NodeState::Master;
     let failover = server.routing.config().map(|config| config.failover);
+    let predecessor = server.routing.config().map(Predecessor::of);
     server.check_cut_over(&config)?;
     server.hold_replies();
     server.check_transfers(&config)?;
@@ -127,6 +129,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
                 server.note_relief();
             }
         }
+        server.record_term_change(was_master, predecessor);
         server.take_role(was_master, failover);
         server.tend_sentinel();
     }
@@ -345,14 +348,16 @@ fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
         _ => return Err(CommandError::Syntax),
     }
     let report = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = pulse::answer(report, since).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    let text = pulse::answer_with_terms(report, server.shard.terms(), since)
+        .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())
 }
 
 fn report(server: &mut Server, key: ClientKey) -> CommandResult {
     let report: NodeReport = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = serde_json::to_vec(&report).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    let text = serde_json::to_vec(&ReportWithTerms { report: &report, terms: server.shard.terms() })
+        .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())
 }

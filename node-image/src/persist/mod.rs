@@ -12,6 +12,7 @@ pub(crate) mod fs;
 pub mod save;
 pub mod snapshot;
 pub mod state;
+pub(crate) mod terms;
 pub(crate) mod tiering;
 mod twin;
 pub mod users;

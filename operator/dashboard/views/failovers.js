@@ -6,7 +6,7 @@ import { badge, empty, note, panel, symbol, table } from "../widgets.js";
 
 /** @param {Receipt} receipt */
 export function headline({ shard, from, to }) {
-  return `${to} leads shard ${shard} ${from === to ? "without its data" : `in place of ${from}`}`;
+  return `${to} leads shard ${shard} ${from === to ? "after a restart" : `in place of ${from}`}`;
 }
 
 /** Each step as a bar from the step before. @param {Receipt} receipt */
@@ -40,7 +40,7 @@ export function loss({ lost, discardedBytes = 0, interruption }) {
     AtLeast: ["bad", `At least ${bytes(discardedBytes)} of the replication stream were lost.`],
     All: ["bad", "All data was lost."],
   };
-  const [level, text] = texts[lost] ?? ["warn", "What was lost is not known until the old master reports."];
+  const [level, text] = texts[lost] ?? ["warn", "It is not known whether writes were lost."];
   const held = interruption && ` Writes were held or refused for at most ${spaced(interruption)}.`;
   return h("ul.steps", {}, h("li", {}, symbol(level), h("div", {}, h("strong", {}, text), held)));
 }

@@ -180,13 +180,13 @@ pub(super) fn before_growth(condition: &Condition) -> Vec<String> {
 }
 
 fn change_of_master(receipt: &Receipt, now: Timestamp) -> String {
-    let Receipt { from, to, shard, message, .. } = receipt;
+    let Receipt { to, shard, message, .. } = receipt;
     let ago = since(&Time(receipt.detected.0), now);
     let held = receipt.interruption.as_ref();
     let held =
         held.map_or_else(String::new, |time| format!("; writes were held or refused for at most {time}"));
     let loss = receipt.told_loss();
-    let of = if from == to { "without its data" } else { &format!("in place of {from}") };
+    let of = receipt.succession();
     format!("Last change of master {ago} ago: {to} leads shard {shard} {of}, since {message}{held}; {loss}")
 }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{kstatus, size};
 use crate::crd::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
-use crate::engine::{Event, Hook, MASTER_RETURNED, Publisher, StatusUpdate, resource_status};
+use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, Publisher, StatusUpdate, resource_status};
 use crate::provider::kubernetes::external::Exposure;
 use crate::provider::kubernetes::{KubernetesProvider, claims, lock, names, volumes};
 
@@ -183,7 +183,8 @@ impl Publisher for KubernetesPublisher {
     async fn event(&self, event: Event) {
         let cluster = self.provider.cluster();
         self.hook.iter().for_each(|hook| hook.tell(&cluster.namespace, &cluster.name, &event));
-        let changed = event.receipt.as_ref().filter(|_| event.reason != MASTER_RETURNED);
+        let changed =
+            event.receipt.as_ref().filter(|_| [FAILED_OVER, HANDED_OVER].contains(&event.reason.as_str()));
         if let Some((receipt, ms)) = changed.and_then(|receipt| Some((receipt, receipt.interruption_ms()?))) {
             self.provider.metrics.changed_master(receipt.kind, ms);
         }

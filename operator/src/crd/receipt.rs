@@ -136,7 +136,7 @@ pub enum Lost {
     /// Acknowledged writes among the `discardedBytes` were lost, and maybe more: the old master had so many bytes when
     /// it last answered.
     AtLeast,
-    /// That is not known until the old master returns.
+    /// There is no proof either way: the old master has not returned, or it has crashed and cannot tell.
     Unknown,
     /// All were lost: no node had any data.
     All,
@@ -179,6 +179,15 @@ impl Receipt {
         u64::try_from(served.0.as_millisecond() - last.0.as_millisecond()).ok()
     }
 
+    /// How the new master relates to the old one, to follow "NAME leads".
+    pub(crate) fn succession(&self) -> String {
+        match self.lost {
+            _ if self.from != self.to => format!("in place of {}", self.from),
+            Lost::All => "without its data".to_owned(),
+            _ => "after a restart".to_owned(),
+        }
+    }
+
     /// A sentence on what was lost.
     #[must_use]
     pub fn told_loss(&self) -> String {
@@ -188,7 +197,7 @@ impl Receipt {
             Lost::NoneByQuorum => "no acknowledged write lost, by quorum".to_owned(),
             Lost::Discarded => format!("{bytes} bytes of the stream discarded"),
             Lost::AtLeast => format!("at least {bytes} bytes of the stream lost, as far as is known"),
-            Lost::Unknown => "not known what was lost, as the old master has not reported".to_owned(),
+            Lost::Unknown => "not known whether writes were lost".to_owned(),
             Lost::All => "all data lost".to_owned(),
         }
     }
@@ -197,8 +206,8 @@ impl Receipt {
 /// The receipt in one line: `shop-0-1 leads in place of shop-0-0 ...`
 impl std::fmt::Display for Receipt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { from, to, reason, epoch, .. } = self;
-        let of = if from == to { "without its data" } else { &format!("in place of {from}") };
+        let Self { to, reason, epoch, .. } = self;
+        let of = self.succession();
         write!(f, "{to} leads {of} under epoch {epoch} ({reason})")?;
         if let Some(ms) = self.interruption_ms() {
             write!(f, ", after at most {ms} ms without writes")?;

@@ -16,6 +16,7 @@ use kv_core::opinion::Trouble;
 use kv_core::pulse::Answer;
 use kv_core::shard::{NodeAddress, ShardConfig};
 use kv_core::slot::SlotSet;
+use kv_core::terms::TermHistory;
 use kv_core::users::DEFAULT;
 use kv_wire::client::{Client, Error, Options};
 use kv_wire::{Command, Value};
@@ -339,8 +340,19 @@ impl NodeClient {
     /// # Errors
     /// Why no report arrived.
     pub async fn call(&self, request: &Request) -> Result<Answer, ClientError> {
+        Ok(self.call_with_terms(request).await?.0)
+    }
+
+    /// Like [`NodeClient::call`], and also returns the term history if the answer is a full report.
+    pub(super) async fn call_with_terms(
+        &self,
+        request: &Request,
+    ) -> Result<(Answer, Option<TermHistory>), ClientError> {
         let text = self.send(request).await?;
-        Answer::read(&text).map_err(|error| self.protocol(request.name(), format!("no report ({error})")))
+        let answer = Answer::read(&text)
+            .map_err(|error| self.protocol(request.name(), format!("no report ({error})")))?;
+        let terms = matches!(answer, Answer::Report(..)).then(|| TermHistory::in_report(&text));
+        Ok((answer, terms))
     }
 
     /// Sends a request whose answer is no report, but another structure as JSON. Apart from that it is like

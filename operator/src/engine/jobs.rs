@@ -46,6 +46,8 @@ pub enum Job {
     Force,
     /// Store which shards have data.
     Record,
+    /// Store which restarts of shards have been checked for data loss.
+    Restarts,
     /// Store how far a restore is.
     Restore,
     /// Remove a consent that is spent, by shard.
@@ -73,6 +75,7 @@ impl Job {
             | Self::Tls
             | Self::Login
             | Self::Record
+            | Self::Restarts
             | Self::Restore
             | Self::Damage(_)
             | Self::Hibernate
@@ -94,6 +97,7 @@ impl Job {
             Self::Login => "NoLogin",
             Self::Force => "ForceNotKept",
             Self::Record => "ShardsNotRecorded",
+            Self::Restarts => "RestartsNotRecorded",
             Self::Restore => "RestoreNotRecorded",
             Self::Consent(_) => "ConsentNotRemoved",
             Self::Rebuild(_) => "RebuildFailed",
@@ -115,6 +119,7 @@ impl Job {
             | Self::Wish(_)
             | Self::Login
             | Self::Record
+            | Self::Restarts
             | Self::Restore
             | Self::Consent(_)
             | Self::Rebuild(_)
@@ -129,9 +134,12 @@ impl Job {
     const fn pause_after_success(self) -> Option<Duration> {
         match self {
             // It can take this long until the engine sees that the wish is gone, or that the permission is used.
-            Self::Wish(_) | Self::Force | Self::Record | Self::Consent(_) | Self::Rebuild(_) => {
-                Some(Duration::from_secs(1))
-            }
+            Self::Wish(_)
+            | Self::Force
+            | Self::Record
+            | Self::Restarts
+            | Self::Consent(_)
+            | Self::Rebuild(_) => Some(Duration::from_secs(1)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
             Self::Tls | Self::Hibernate | Self::Restore => Some(Duration::from_millis(200)),
             // Secrets are not watched, so the login is read again from time to time.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::crd::{Access, KvClusterStatus};
 use crate::force::Force;
 use crate::provider::{Login, MemoryLimits, Provider};
+use crate::restarts;
 use crate::tls::WantedTls;
 
 mod act;
@@ -102,6 +103,10 @@ const MAP_BYTES: usize = 2 << 20;
 
 /// The reason of the event that an old master has returned, and reported how much it discarded.
 pub const MASTER_RETURNED: &str = "MasterReturned";
+
+/// The reasons of the events for a completed failover and switchover.
+pub(crate) const FAILED_OVER: &str = "FailedOver";
+pub(crate) const HANDED_OVER: &str = "HandedOver";
 
 /// The cluster that an engine keeps.
 #[derive(Clone, Debug)]
@@ -201,11 +206,13 @@ impl<P: Provider + 'static> Engine<P> {
         let (uid, password) = (identity.uid.clone(), identity.control_password.clone());
         let prober = Prober::new(uid, password, Arc::clone(&wake), provider.tenure());
         let generation = before.and_then(|before| before.observed_generation).unwrap_or_default();
+        let annotations = provider.annotations().unwrap_or_default();
+        let restarts = restarts::Record::read(&annotations).filter(|record| record.uid == identity.uid.0);
         Self {
             sight: Sight::new(prober),
-            reporter: Reporter::new(identity.name.clone(), publisher, before),
+            reporter: Reporter::new(identity.name.clone(), publisher, before, restarts.unwrap_or_default()),
             proxies: Proxies::new(Arc::clone(&wake)).needed(provider.needs_proxies(), before),
-            losses: Losses::of(before, &provider.annotations().unwrap_or_default()),
+            losses: Losses::of(before, &annotations),
             damage: damage::Asked::new(),
             usage: Usage::of(before),
             limits: MemoryLimits::default(),
@@ -301,6 +308,7 @@ impl<P: Provider + 'static> Engine<P> {
         self.proxies.tell(&plan, self.groups.state(), &sighting.nodes);
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
+        self.store_checked_restarts();
         let mut faults = self.losses.problems(|shard, value| self.provider.consent_command(shard, value));
         faults.extend(self.reporter.backups.problem());
         let of_fields = |problem: &&Problem| [FIELDS_LOST, UNKNOWN_FIELDS].contains(&problem.reason.as_str());

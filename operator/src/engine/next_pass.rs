@@ -15,7 +15,7 @@ use crate::provider::Provider;
 /// The longest time between two passes.
 const TICK: Duration = Duration::from_secs(5);
 
-/// How often the progress of slot moves is reported.
+/// How often the progress of slot migrations is reported, and how often to check whether receipts are published.
 const PROGRESS: Duration = Duration::from_secs(1);
 
 impl<P: Provider + 'static> Engine<P> {
@@ -34,7 +34,8 @@ impl<P: Provider + 'static> Engine<P> {
         let bound = observed.shards.iter().filter(|shard| down.contains(&shard.index));
         let bound = bound.filter_map(|shard| shard.bound_ms).filter(|&bound| bound > 0);
         let until_free = bound.map(|bound| now + Duration::from_millis(bound + 1));
-        let progress = (!plan.under_way.is_empty()).then(|| now + PROGRESS);
+        let progress =
+            (!plan.under_way.is_empty() || self.reporter.has_unpublished_receipts()).then(|| now + PROGRESS);
         let alone = plan.shards.iter().any(|shard| needs_grants(shard, observed));
         let grants = alone.then(|| now + prober::STANDS_FOR / 2);
         let retry = self.retry_apply.into_iter().chain([self.tls.due()]).filter(|at| *at > now);

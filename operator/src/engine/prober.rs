@@ -14,6 +14,8 @@ use kv_core::key_groups::advice::Combination;
 use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
+use kv_core::shard::ShardConfig;
+use kv_core::terms::TermHistory;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -64,9 +66,9 @@ impl NodeHandle {
     /// # Errors
     /// Why no report arrived.
     pub async fn call(&self, request: &Request) -> Result<(), ClientError> {
-        let outcome = self.client.call(request).await;
+        let outcome = self.client.call_with_terms(request).await;
         let error = outcome.as_ref().err().cloned();
-        if lock(&self.seen).record(outcome) {
+        if lock(&self.seen).record_with_terms(outcome) {
             self.wake.notify_one();
         }
         error.map_or(Ok(()), Err)
@@ -399,6 +401,18 @@ impl Prober {
             }
         }
         bound
+    }
+
+    /// The term history of a shard, merged from the last reports of its voters.
+    pub(super) fn terms(&self, config: &ShardConfig) -> TermHistory {
+        let mut history = TermHistory::default();
+        for node in self.shards.get(&config.shard).into_iter().flat_map(BTreeMap::values) {
+            let seen = lock(&node.seen);
+            if config.voters().any(|voter| Some(voter.id) == seen.id()) {
+                history.merge(&seen.terms);
+            }
+        }
+        history
     }
 
     /// When the node of this name was last seen to take writes.

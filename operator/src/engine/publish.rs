@@ -82,6 +82,8 @@ pub trait Publisher: Send + Sync + 'static {
 pub struct Outbox {
     statuses: watch::Sender<Option<StatusUpdate>>,
     events: mpsc::Sender<Event>,
+    /// The receipts in the last status that was written.
+    published: watch::Receiver<Vec<Receipt>>,
     _tasks: JoinSet<()>,
 }
 
@@ -90,11 +92,12 @@ impl Outbox {
     pub fn start(publisher: impl Publisher) -> Self {
         let (statuses, status_rx) = watch::channel(None);
         let (events, event_rx) = mpsc::channel(WAITING_EVENTS);
+        let (published_tx, published) = watch::channel(Vec::new());
         let publisher = Arc::new(publisher);
         let mut tasks = JoinSet::new();
         tasks.spawn(publish_events(Arc::clone(&publisher), event_rx).in_current_span());
-        tasks.spawn(publish_statuses(publisher, status_rx).in_current_span());
-        Self { statuses, events, _tasks: tasks }
+        tasks.spawn(publish_statuses(publisher, status_rx, published_tx).in_current_span());
+        Self { statuses, events, published, _tasks: tasks }
     }
 
     /// Publishes the status, if it has changed.
@@ -106,6 +109,11 @@ impl Outbox {
             }
             news
         });
+    }
+
+    /// Whether a status with exactly these receipts has been written.
+    pub fn has_published(&self, receipts: &[Receipt]) -> bool {
+        *self.published.borrow() == receipts
     }
 
     /// Publishes an event.
@@ -130,6 +138,7 @@ async fn publish_events(publisher: Arc<impl Publisher>, mut events: mpsc::Receiv
 async fn publish_statuses(
     publisher: Arc<impl Publisher>,
     mut statuses: watch::Receiver<Option<StatusUpdate>>,
+    published: watch::Sender<Vec<Receipt>>,
 ) {
     loop {
         let held_back = async {
@@ -148,6 +157,8 @@ async fn publish_statuses(
             tracing::warn!(%error, "the status could not be published, trying again");
             statuses.mark_changed();
             sleep(RETRY).await;
+        } else if publisher.due().is_none() {
+            published.send_replace(update.failovers);
         }
     }
 }

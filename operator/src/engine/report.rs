@@ -22,8 +22,9 @@ use super::proxies::Proxies;
 use super::publish::{Event, Outbox, Publisher, StatusUpdate};
 use super::receipts::{News, Receipts};
 use super::turns::{self, Turns};
-use super::{MASTER_RETURNED, Wanted, backup, corrections, steady};
-use crate::crd::{KvClusterStatus, ReceiptKind};
+use super::{FAILED_OVER, HANDED_OVER, MASTER_RETURNED, Wanted, backup, corrections, steady};
+use crate::crd::{KvClusterStatus, Lost, Receipt, ReceiptKind};
+use crate::restarts::Record;
 
 /// Words status and events, and remembers what users were told.
 pub(super) struct Reporter {
@@ -54,8 +55,13 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// `before` is the status that the last engine of this cluster left, if there was one.
-    pub fn new(cluster: String, publisher: impl Publisher, before: Option<&KvClusterStatus>) -> Self {
+    /// `before` and `restarts` are what the last engine of this cluster has stored, if there was one.
+    pub fn new(
+        cluster: String,
+        publisher: impl Publisher,
+        before: Option<&KvClusterStatus>,
+        restarts: Record,
+    ) -> Self {
         Self {
             cluster,
             outbox: Outbox::start(publisher),
@@ -67,7 +73,7 @@ impl Reporter {
             lifecycle: Explainer::of(before, Instant::now()),
             backups: backup::Findings::default(),
             busy: BTreeMap::new(),
-            receipts: Receipts::of(before),
+            receipts: Receipts::of(before, restarts),
             moves: Moves::of(before),
             turns: Turns::default(),
             idle: Idle::default(),
@@ -160,11 +166,11 @@ impl Reporter {
             let ago = prober.served(name)?.elapsed();
             now.checked_sub(ago).ok()
         };
-        for news in self.receipts.look(observed, plan, served, now) {
+        for news in self.receipts.look(observed, plan, served, |config| prober.terms(config), now) {
             let (receipt, warning, reason, message) = match news {
                 News::Changed(receipt) => {
                     let warning = receipt.kind != ReceiptKind::Planned;
-                    let reason = if warning { "FailedOver" } else { "HandedOver" };
+                    let reason = if warning { FAILED_OVER } else { HANDED_OVER };
                     let message = receipt.to_string();
                     (receipt, warning, reason, message)
                 }
@@ -179,10 +185,24 @@ impl Reporter {
                     };
                     (receipt, bytes > 0, MASTER_RETURNED, message)
                 }
+                News::Restarted { receipt, keys_before } => {
+                    let (reason, message) = describe_restart(&receipt, keys_before);
+                    (receipt, true, reason, message)
+                }
             };
             let (shard, receipt) = (Some(receipt.shard), Some(Box::new(receipt)));
             self.send(Event { shard, warning, reason: reason.to_owned(), message, receipt });
         }
+    }
+
+    /// The record of checked restarts. `None` until their receipts are in the stored status: if this operator
+    /// exits before that, the next one must find the restarts again.
+    pub fn checked_restarts(&self, uid: &str) -> Option<Record> {
+        (!self.has_unpublished_receipts()).then(|| self.receipts.record(uid))
+    }
+
+    pub fn has_unpublished_receipts(&self) -> bool {
+        !self.outbox.has_published(self.receipts.list())
     }
 
     /// Publishes the status, and an event for each condition that changed since the last pass. `generation` is that of the newest spec that
@@ -199,7 +219,7 @@ impl Reporter {
         let mut all = wanted.problems.clone();
         all.extend(problems);
         all.extend(self.groups.problem());
-        let failed = self.failures.iter().filter(|(job, _)| !matches!(job, Job::Shard(_)));
+        let failed = self.failures.iter().filter(|(job, _)| !matches!(job, Job::Shard(_) | Job::Restarts));
         all.extend(
             failed.map(|(job, text)| Problem { reason: job.failure_reason().into(), message: text.clone() }),
         );
@@ -254,4 +274,22 @@ impl Reporter {
             proxy: proxies.status().filter(|_| !self.lifecycle.is_hibernated()),
         });
     }
+}
+
+/// The reason and the message of the event for a restart that has lost data, or may have.
+fn describe_restart(receipt: &Receipt, keys_before: Option<u64>) -> (&'static str, String) {
+    let (reason, how, loss) = match receipt.lost {
+        Lost::All => ("DataLost", "empty", receipt.told_loss()),
+        Lost::Unknown => (
+            "DataPossiblyLost",
+            "from disk",
+            "the last writes may be missing, because there is no proof that they had been saved".to_owned(),
+        ),
+        _ => ("DataLost", "from disk", receipt.told_loss()),
+    };
+    let keys = keys_before.map(|keys| format!(" (last known number of keys: {keys})")).unwrap_or_default();
+    (
+        reason,
+        format!("restarted {how} in epoch {}, with {} as master: {loss}{keys}", receipt.epoch, receipt.to),
+    )
 }

@@ -16,6 +16,7 @@ use kv_core::plan::NodeObserved;
 use kv_core::progress::Progress;
 use kv_core::pulse::{Answer, Pulse};
 use kv_core::slot::SlotSet;
+use kv_core::terms::TermHistory;
 use tokio::time::Instant;
 
 use super::client::{ClientError, Grant, Request};
@@ -46,6 +47,8 @@ pub(super) struct Seen {
     report: Option<Box<NodeReport>>,
     /// The digest of the last report. While only counters change, a node that sent a digest gives short answers.
     digest: Option<Arc<str>>,
+    /// The term history that the node's process has reported.
+    pub(super) terms: TermHistory,
     failures: u32,
     refusals: u32,
     pub(super) error: Option<ClientError>,
@@ -93,6 +96,7 @@ impl Seen {
             answered: None,
             report: None,
             digest: None,
+            terms: TermHistory::default(),
             failures: 0,
             refusals: 0,
             error: None,
@@ -171,6 +175,22 @@ impl Seen {
                 if self.grant.is_some() { failover.ask_every_ms() } else { failover.down_after_ms / 4 };
             most.min(Duration::from_millis(needed))
         })
+    }
+
+    /// Like [`Seen::record`], for an answer that may come with a term history.
+    pub(super) fn record_with_terms(
+        &mut self,
+        outcome: Result<(Answer, Option<TermHistory>), ClientError>,
+    ) -> bool {
+        let mut has_new_terms = false;
+        if let Ok((Answer::Report(report, _), Some(terms))) = &outcome {
+            if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
+                self.terms = TermHistory::default();
+            }
+            // Merged, because answers can arrive out of order.
+            has_new_terms = self.terms.merge(terms);
+        }
+        self.record(outcome.map(|(answer, _)| answer)) || has_new_terms
     }
 
     /// Takes in an answer. Returns whether it brings news for the engine.

@@ -209,9 +209,15 @@ pub type Annotations = BTreeMap<String, String>;
 /// Picks what [`Provider::annotations`] returns.
 pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
     let is_own = |name: &str| {
-        [founded::ANNOTATION, consent::PREFIX, rebuild::PREFIX, restore::ANNOTATION]
-            .iter()
-            .any(|own| name.starts_with(own))
+        [
+            founded::ANNOTATION,
+            consent::PREFIX,
+            rebuild::PREFIX,
+            restore::ANNOTATION,
+            crate::restarts::ANNOTATION,
+        ]
+        .iter()
+        .any(|own| name.starts_with(own))
     };
     let own = meta.annotations.iter().flatten().filter(|(name, _)| is_own(name));
     own.map(|(name, value)| (name.clone(), value.clone())).collect()

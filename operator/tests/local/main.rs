@@ -11,6 +11,7 @@ mod auth;
 mod backup;
 mod busy;
 mod chores;
+mod data_loss;
 mod faults;
 mod groups;
 mod harness;

@@ -133,6 +133,16 @@ impl Watched {
         Ok(())
     }
 
+    async fn all_nodes_are_killed(&mut self) -> Result<()> {
+        let (master, replica) = self.healthy().await?;
+        self.kind.freeze(&replica).await?;
+        self.kind.kill(&master).await?;
+        self.kind.kill(&replica).await?;
+        self.has_values("max_over_time(ALERTS{alertname=\"KvDataLost\"}[10s])").await?;
+        self.fired.insert("KvDataLost");
+        Ok(())
+    }
+
     async fn nobody_replaces_a_frozen_master(&mut self) -> Result<()> {
         let (master, _) = self.healthy().await?;
         let absent = NoOperator::begin(&self.kind).await?;
@@ -241,6 +251,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     let kind = Kind::new("monitoring").await?;
     let shorter = json!({
         "KvMasterLost": {"threshold": 15},
+        "KvDataLost": {"threshold": 15},
         "KvReplicaLagging": {"threshold": 3},
         "KvBackupLagging": {"threshold": 15},
         "KvBackupOverdue": {"threshold": 15},
@@ -272,6 +283,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     for expression in others {
         watched.has_values(expression).await?;
     }
+    watched.all_nodes_are_killed().await?;
     watched.nobody_replaces_a_frozen_master().await?;
     watched.kv_backup_freezes().await?;
     watched.the_other_site_is_missing().await?;

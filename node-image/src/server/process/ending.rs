@@ -285,6 +285,7 @@ impl Server {
         self.write_users();
         self.mark_persisted();
         self.close_aof();
+        self.end_term(true);
         self.connections.close_passages(CLOSING);
         service::end(&self.config.settings);
         notice!("kv-node is now ready to exit, bye bye...");

@@ -175,6 +175,7 @@ impl Server {
         server.replication.sites.writer.awaits_primary = server.config.is_managed();
         server.load_or_set_aside().inspect_err(|_| service::end(&server.config.settings))?;
         if server.routing.is_managed() {
+            server.open_terms();
             crate::command::restore_shared_directives(&mut server);
         }
         server.retune_eviction();

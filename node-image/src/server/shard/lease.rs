@@ -375,6 +375,7 @@ impl Server {
         if report.id != answer.id || report.uid != identity.uid || report.shard != identity.shard {
             return;
         }
+        self.shard.terms.merge(&answer.terms);
         let accepted = report.config.as_ref().map(|config| config.epoch);
         let same = answer.epoch == config.epoch && accepted == Some(config.epoch);
         if same && (report.promised == config.epoch || report.renewing) {

@@ -9,6 +9,11 @@ pub(super) mod moves;
 mod opinion;
 mod role;
 pub(super) mod routing;
+mod terms;
+
+use kv_core::terms::TermHistory;
+
+use crate::persist::terms::TermLog;
 
 /// The lease of this node, and its dealings with other shards.
 #[derive(Default)]
@@ -18,6 +23,7 @@ pub(crate) struct Shard {
     /// This master has had no lease for too long.
     isolated: bool,
     herald: herald::Herald,
+    terms: TermLog,
     /// The counts of keys that are in the way of other key groups.
     counts: groups::Counts,
     /// Slots that are moving from or to another shard.
@@ -29,6 +35,10 @@ pub(crate) struct Shard {
 impl Shard {
     pub(super) fn new() -> Self {
         Self { lease: lease::Lease::new(), ..Self::default() }
+    }
+
+    pub(crate) fn terms(&self) -> &TermHistory {
+        self.terms.history()
     }
 
     #[inline]

@@ -8,7 +8,7 @@ use super::Started;
 use crate::engine::Engine;
 use crate::engine::jobs::{Done, Job, JobError};
 use crate::provider::{Annotations, Provider, of_shards};
-use crate::{consent, founded};
+use crate::{consent, founded, restarts};
 
 impl<P: Provider + 'static> Engine<P> {
     pub(in crate::engine) fn settle_losses(
@@ -50,6 +50,17 @@ impl<P: Provider + 'static> Engine<P> {
                 );
                 self.reporter.event(Some(index), true, "ConsentIgnored", text);
             }
+        }
+    }
+
+    /// Updates the annotation that tells the next operator which restarts have been reported.
+    pub(in crate::engine) fn store_checked_restarts(&mut self) {
+        let record = self.reporter.checked_restarts(&self.identity.uid.0);
+        let Some((record, annotations)) = record.zip(self.provider.annotations()) else { return };
+        if restarts::Record::read(&annotations).map_or(!record.checked.is_empty(), |stored| stored != record)
+        {
+            let text = serde_json::to_string(&record).ok();
+            self.start_swap(Job::Restarts, &annotations, restarts::ANNOTATION.to_owned(), text);
         }
     }
 

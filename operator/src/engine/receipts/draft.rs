@@ -155,15 +155,20 @@ impl Draft {
         }
         let mut node = None;
         let beyond = self.beyond.filter(|bytes| *bytes > 0 && proposed.is_some());
-        // After all nodes have ended, even the best files may lack acknowledged writes.
-        let restored = proposed.as_ref().is_some_and(|proposed| {
-            let mut candidates = proposed.candidates.iter();
-            candidates.any(|candidate| candidate.name == to && candidate.data != DataState::Live)
-        });
+        // Only a node that has not restarted can vouch for the writes that it has acknowledged.
+        let candidates = proposed.iter().flat_map(|proposed| &proposed.candidates);
+        let live: Vec<_> = candidates.filter(|candidate| candidate.data == DataState::Live).collect();
+        let is_live = |name: &str| live.iter().any(|candidate| candidate.name == name);
+        let old_master =
+            proposed.as_ref().and_then(|proposed| proposed.by.as_ref()).map_or(&from, |by| &by.1);
         let lost = match (self.kind, config.acknowledge, beyond) {
             _ if self.anew => Lost::All,
-            (_, Acknowledge::Quorum { .. }, _) if !self.forced && !restored => Lost::NoneByQuorum,
-            (ReceiptKind::Planned, ..) if proposed.is_some() => Lost::None,
+            (_, Acknowledge::Quorum { .. }, _)
+                if !self.forced && is_live(&to) && has_every_write(config, &live) =>
+            {
+                Lost::NoneByQuorum
+            }
+            (ReceiptKind::Planned, ..) if is_live(old_master) && is_live(&to) => Lost::None,
             (.., Some(_)) => Lost::AtLeast,
             (.., None) => Lost::Unknown,
         };
@@ -202,6 +207,15 @@ impl Draft {
             discarded_bytes: (lost == Lost::AtLeast).then_some(beyond).flatten(),
         }
     }
+}
+
+/// Whether every write quorum includes one of the live candidates that have promised.
+fn has_every_write(config: &ShardConfig, live: &[&Candidate]) -> bool {
+    config.electorates().all(|electorate| {
+        let voters = config.voters().filter(|voter| electorate.voters.contains(&voter.id));
+        let promised = voters.filter(|voter| live.iter().any(|one| one.promised && one.name == voter.name));
+        electorate.copies > 0 && promised.count() >= electorate.readers()
+    })
 }
 
 /// A node's time, in milliseconds since 1970; `None` if the number is out of range.

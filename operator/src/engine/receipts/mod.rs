@@ -9,13 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::object::MicroTime;
 use jiff::Timestamp;
 use kv_core::control::NodeReport;
-use kv_core::plan::{Action, NodeObserved, Observed, Plan, Reason, ShardObserved, ShardPlan, Step};
+use kv_core::id::Epoch;
+use kv_core::plan::{Action, Observed, Plan, Reason, ShardObserved, ShardPlan, Step};
 use kv_core::shard::ShardConfig;
+use kv_core::terms::{RestartMonitor, TermHistory};
 
 use crate::crd::{KvClusterStatus, Lost, Proposer, Receipt};
+use crate::restarts::{Extent, LossCount, Record};
 use draft::Draft;
 
 mod draft;
+mod restarts;
+mod returned;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +33,8 @@ pub struct Receipts {
     /// The finished receipts, the latest first.
     kept: Vec<Receipt>,
     shards: BTreeMap<u16, Box<Shard>>,
+    /// The restarts that have lost data, or may have.
+    losses: BTreeMap<Extent, LossCount>,
 }
 
 /// What the engine remembers of a shard between passes.
@@ -43,6 +50,13 @@ struct Shard {
     draft: Option<Draft>,
     /// The receipt of a finished change, until the new master is seen to take writes.
     open: Option<Receipt>,
+    /// The run id of the master when it last accepted writes.
+    run_id: Option<String>,
+    /// The epoch of the last receipt, and the run id of its old master.
+    deposed: Option<(u64, String)>,
+    /// The epoch of the last master that this operator proposed.
+    proposed: Option<Epoch>,
+    monitor: RestartMonitor,
 }
 
 /// News about a receipt.
@@ -52,25 +66,29 @@ pub enum News {
     Changed(Receipt),
     /// The old master has returned, and reported how much it discarded.
     Returned(Receipt),
+    /// The shard has restarted with less data than it had, or may have.
+    Restarted { receipt: Receipt, keys_before: Option<u64> },
 }
 
 impl Receipts {
-    /// Goes on from a status, if there is one. If the master is no longer the one in the status, it was changed in the
-    /// meantime.
-    pub(crate) fn of(status: Option<&KvClusterStatus>) -> Self {
-        let shards = status.into_iter().flat_map(|status| &status.shards);
-        let known = shards.filter_map(|shard| {
-            let keys = shard.usage.as_ref().map_or(0, |usage| usage.keys);
-            Some((shard.index, (shard.master.clone()?, shard.epoch), keys))
-        });
-        Self {
-            kept: status.map(|status| status.failovers.clone()).unwrap_or_default(),
-            shards: known
-                .map(|(index, master, keys)| {
-                    (index, Box::new(Shard { master: Some(master), keys, ..Shard::default() }))
-                })
-                .collect(),
+    /// Continues from the status and the record of an earlier operator. If the master is no longer the one in
+    /// the status, it was changed in the meantime.
+    pub(crate) fn of(status: Option<&KvClusterStatus>, mut record: Record) -> Self {
+        let mut shards = BTreeMap::<u16, Box<Shard>>::new();
+        for shard in status.into_iter().flat_map(|status| &status.shards) {
+            let Some(master) = shard.master.clone() else { continue };
+            let state = shards.entry(shard.index).or_default();
+            let owns_data = shard.source.is_none() && !shard.slots.is_empty();
+            state.master = Some((master, shard.epoch));
+            state.keys = shard.usage.as_ref().map_or(0, |usage| usage.keys);
+            let checkpoint = record.checked.remove(&shard.index);
+            state.monitor = RestartMonitor::resume(checkpoint, owns_data.then_some(Epoch(shard.epoch)));
         }
+        for (index, checkpoint) in record.checked {
+            shards.entry(index).or_default().monitor = RestartMonitor::resume(Some(checkpoint), None);
+        }
+        let kept = status.map(|status| status.failovers.clone()).unwrap_or_default();
+        Self { kept, shards, losses: record.losses }
     }
 
     /// The last receipts, the latest first.
@@ -94,6 +112,7 @@ impl Receipts {
         observed: &Observed,
         plan: &Plan,
         served: impl Fn(&str) -> Option<Timestamp>,
+        history: impl Fn(&ShardConfig) -> TermHistory,
         now: Timestamp,
     ) -> Vec<News> {
         let (now, mut news) = (MicroTime(micros(now)), Vec::new());
@@ -104,23 +123,51 @@ impl Receipts {
         for shard in &plan.shards {
             let Some(seen) = find(observed, shard.index) else { continue };
             let state = self.shards.entry(shard.index).or_default();
+            if let Step::Do(Action::Accept { config, .. }, _) = &shard.step
+                && !shard.serving
+            {
+                state.proposed = Some(config.epoch);
+            }
             let Some(config) = shard.config.as_ref() else {
                 state.note_new_founding(shard, &served, &now);
                 continue;
             };
+            let history = history(config);
+            let restarts = state.monitor.observe(config, &seen.nodes, &history);
+            if !restarts.is_empty() && state.master.take_if(|(_, epoch)| *epoch > config.epoch.0).is_some() {
+                // The nodes have forgotten their epochs, so this config is the newest despite its epoch.
+                state.open = None;
+            }
             let (made, over) = state.look(shard, config, seen, &served, &now);
             news.extend(over.map(News::Changed));
             if let Some(receipt) = made {
-                self.kept.insert(0, receipt);
-                self.kept.truncate(KEPT);
+                // Nodes of earlier releases keep no term history, so only the election shows their loss.
+                if receipt.lost == Lost::All && lacks_history(config, seen, &history) {
+                    news.extend(self.count_loss(receipt.clone(), None, &now));
+                }
+                self.keep(0, receipt);
             }
+            for restart in &restarts {
+                news.extend(self.report_restart(shard.index, restart, &history, &now));
+            }
+            let state = self.shards.entry(shard.index).or_default();
             if let Some(receipt) = state.serve(config, seen, &now) {
                 self.replace(&receipt);
                 news.push(News::Changed(receipt));
             }
+            news.extend(self.returned(seen, &history).into_iter().map(News::Returned));
         }
-        news.extend(self.returned(observed).into_iter().map(News::Returned));
         news
+    }
+
+    /// Inserts a receipt at this index. If the list is full, the oldest receipt goes, unless it is the only
+    /// one of a total loss.
+    fn keep(&mut self, index: usize, receipt: Receipt) {
+        self.kept.insert(index, receipt);
+        if self.kept.iter().position(|receipt| receipt.lost == Lost::All) == Some(KEPT) {
+            self.kept.remove(KEPT - 1);
+        }
+        self.kept.truncate(KEPT);
     }
 
     fn replace(&mut self, receipt: &Receipt) {
@@ -128,35 +175,6 @@ impl Receipts {
         if let Some(old) = self.kept.iter_mut().find(same) {
             old.clone_from(receipt);
         }
-    }
-
-    /// The receipts whose old master has just reported how much it discarded. Receipts of changes that are not over are
-    /// left out.
-    fn returned(&mut self, observed: &Observed) -> Vec<Receipt> {
-        let mut told = Vec::new();
-        let open = |shard: u16| self.shards.get(&shard).and_then(|state| Some(state.open.as_ref()?.epoch));
-        let is_told = |receipt: &Receipt| open(receipt.shard) != Some(receipt.epoch);
-        for receipt in self.kept.iter_mut().filter(|receipt| !is_settled(receipt) && is_told(receipt)) {
-            let node = find(observed, receipt.shard).and_then(|shard| named(shard, &receipt.from));
-            let discarded = node.and_then(|node| node.report.as_ref()?.discarded);
-            let of_this = discarded.filter(|discarded| discarded.epoch.0 >= receipt.epoch);
-            let Some(bytes) = of_this.and_then(|discarded| discarded.bytes) else { continue };
-            receipt.discarded_bytes = Some(bytes);
-            if matches!(receipt.lost, Lost::Unknown | Lost::AtLeast) {
-                receipt.lost = if bytes == 0 { Lost::None } else { Lost::Discarded };
-            }
-            told.push(receipt.clone());
-        }
-        told
-    }
-}
-
-/// Whether the answer to what was lost is final.
-fn is_settled(receipt: &Receipt) -> bool {
-    match receipt.lost {
-        Lost::None | Lost::Discarded | Lost::All => true,
-        Lost::NoneByQuorum => receipt.discarded_bytes.is_some(),
-        Lost::AtLeast | Lost::Unknown => false,
     }
 }
 
@@ -180,6 +198,7 @@ impl Shard {
                 if (from != name || self.keys > 0 && self.is_founded_anew()) && before < config.epoch.0 =>
             {
                 let last_served = served(&from);
+                self.deposed = self.run_id.take().map(|run_id| (config.epoch.0, run_id));
                 let receipt = self.draft(config, seen, now).receipt(
                     (from, before),
                     name.clone(),
@@ -235,6 +254,7 @@ impl Shard {
         let master = master.into_iter().find(|report| report.id == config.master);
         if let Some(report) = master.filter(|report| report.takes_writes()) {
             self.keys = report.keys;
+            self.run_id = Some(report.run_id.clone());
         }
         if let Some(report) = master {
             self.held = Some((report.replid.clone(), report.offset));
@@ -281,12 +301,15 @@ impl Shard {
     }
 }
 
-fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {
-    observed.shards.iter().find(|shard| shard.index == index)
+/// Whether the master has accepted this config without recording a term.
+fn lacks_history(config: &ShardConfig, seen: &ShardObserved, history: &TermHistory) -> bool {
+    let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
+    history.is_empty()
+        && reports.any(|report| report.id == config.master && report.config.as_ref() == Some(config))
 }
 
-fn named<'a>(shard: &'a ShardObserved, name: &str) -> Option<&'a NodeObserved> {
-    shard.nodes.iter().find(|node| node.name == name)
+fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {
+    observed.shards.iter().find(|shard| shard.index == index)
 }
 
 /// A time in microseconds: the status keeps no finer ones.

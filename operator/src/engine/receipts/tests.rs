@@ -2,7 +2,7 @@
 
 use kv_core::control::{DataState, Discarded, NodeState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{Presence, Site, Template, Vote, plan};
+use kv_core::plan::{NodeObserved, Presence, Site, Template, Vote, plan};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::Member;
 use kv_core::slot::SlotSet;
@@ -84,7 +84,13 @@ fn look_with(
     };
     let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] };
     let plan = plan(&spec(), &observed);
-    receipts.look(&observed, &plan, |name| (name == "a-0-0").then(|| at(served)), at(ms))
+    receipts.look(
+        &observed,
+        &plan,
+        |name| (name == "a-0-0").then(|| at(served)),
+        |_| TermHistory::default(),
+        at(ms),
+    )
 }
 
 fn report(node: &mut NodeObserved) -> &mut NodeReport {
@@ -173,7 +179,7 @@ fn an_old_master_that_returns_before_the_new_one_takes_writes_is_told_once_and_a
 
 #[test]
 fn what_a_quorum_had_is_not_said_to_be_kept_where_all_of_it_was_restored_from_files() {
-    let of = |data: DataState| {
+    let of = |data: [DataState; 3]| {
         let mut receipts = Receipts::default();
         let quorum = |epoch: u64, master: u8| ShardConfig {
             acknowledge: Acknowledge::Quorum { copies: 2, timeout_ms: 1000 },
@@ -181,7 +187,7 @@ fn what_a_quorum_had_is_not_said_to_be_kept_where_all_of_it_was_restored_from_fi
         };
         let mut nodes = shard(&quorum(1, 0));
         look(&mut receipts, &nodes, 0);
-        for node in &mut nodes {
+        for (node, data) in nodes.iter_mut().zip(data) {
             (report(node).state, report(node).data) = (NodeState::Joining, data);
         }
         report(&mut nodes[1]).offset = 200;
@@ -192,8 +198,13 @@ fn what_a_quorum_had_is_not_said_to_be_kept_where_all_of_it_was_restored_from_fi
         let [receipt] = receipts.list() else { panic!("{:?}", receipts.list()) };
         (receipt.by, receipt.lost)
     };
-    assert_eq!(of(DataState::Live), (Proposer::Operator, Lost::NoneByQuorum));
-    assert_eq!(of(DataState::Restored), (Proposer::Operator, Lost::Unknown));
+    assert_eq!(of([DataState::Live; 3]), (Proposer::Operator, Lost::NoneByQuorum));
+    assert_eq!(of([DataState::Restored; 3]), (Proposer::Operator, Lost::Unknown));
+    // The two nodes that restarted may have had the only copies of a write.
+    assert_eq!(
+        of([DataState::Empty, DataState::Live, DataState::Empty]),
+        (Proposer::Operator, Lost::Unknown)
+    );
 }
 
 #[test]
@@ -229,7 +240,7 @@ fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
 #[test]
 fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
     let status = json!({"shards": [{"index": 0, "epoch": 1, "master": "a-0-0", "nodes": []}]});
-    let mut receipts = Receipts::of(Some(&serde_json::from_value(status).unwrap()));
+    let mut receipts = Receipts::of(Some(&serde_json::from_value(status).unwrap()), Record::default());
     let told = look(&mut receipts, &shard(&config(2, 1)), 500);
     let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!((receipt.by, receipt.kind), (Proposer::Others, ReceiptKind::Unknown));
@@ -241,7 +252,8 @@ fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
         look(&mut receipts, &shard(&config(16 * round + u64::from(master) + 1, master)), 700);
     }
     let status = KvClusterStatus { failovers: receipts.list().to_vec(), ..KvClusterStatus::default() };
-    let epochs: Vec<_> = Receipts::of(Some(&status)).list().iter().map(|receipt| receipt.epoch).collect();
+    let epochs: Vec<_> =
+        Receipts::of(Some(&status), Record::default()).list().iter().map(|receipt| receipt.epoch).collect();
     assert_eq!(epochs.len(), KEPT);
     assert!(epochs.is_sorted_by(|later, earlier| later > earlier), "{epochs:?}");
 }
@@ -323,10 +335,34 @@ fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name
     look_with(&mut receipts, &blank, 100, 10, Some(Vote { epoch: Epoch(1), master: id(9) }));
     let epoch = Epoch(1).next_for(0).0;
     let told = look_with(&mut receipts, &shard(&config(epoch, 0)), 200, 200, None);
-    let [News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let [News::Restarted { .. }, News::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
     assert_eq!(receipt.interruption.as_deref(), Some("190ms"), "the new process has the same name");
     assert_eq!((&*receipt.from, &*receipt.to, receipt.lost), ("a-0-0", "a-0-0", Lost::All));
     assert_eq!((receipt.kind, receipt.by), (ReceiptKind::Unplanned, Proposer::Operator));
     assert!(receipt.to_string().starts_with("a-0-0 leads without its data under epoch "), "{receipt}");
     assert_eq!(look(&mut receipts, &shard(&config(epoch + 1, 0)), 300), [], "it is told once");
+}
+
+#[test]
+fn a_restarted_old_master_cannot_prove_that_nothing_was_lost() {
+    for (bytes, expected) in [(0, Lost::Unknown), (41, Lost::AtLeast)] {
+        let mut receipts = Receipts::default();
+        look(&mut receipts, &shard(&config(1, 0)), 0);
+        let mut nodes = shard(&config(2, 1));
+        report(&mut nodes[0]).run_id = "restarted".into();
+        report(&mut nodes[0]).discarded =
+            Some(Discarded { master: id(1), epoch: Epoch(2), bytes: Some(bytes) });
+        look(&mut receipts, &nodes, 100);
+        assert_eq!(receipts.list()[0].lost, expected);
+        assert_eq!(look(&mut receipts, &nodes, 200), []);
+    }
+}
+
+#[test]
+fn an_election_without_a_record_proves_nothing_under_quorum() {
+    let acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 1000 };
+    let mut receipts = Receipts::default();
+    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(1, 0) }), 0);
+    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(2, 1) }), 100);
+    assert_eq!(receipts.list()[0].lost, Lost::Unknown);
 }

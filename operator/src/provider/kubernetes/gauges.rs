@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use kv_core::sites::SiteRole;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge;
 use prometheus_client::registry::Registry;
@@ -11,6 +12,7 @@ use prometheus_client::registry::Registry;
 use super::backup::{BackupState, SiteState};
 use super::stores::Key;
 use crate::crd::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
+use crate::restarts::{self, Extent};
 
 /// The name of a gauge, and its description.
 type Gauge = (&'static str, &'static str);
@@ -25,6 +27,14 @@ const NODES: Gauge = ("kv_cluster_nodes", "Nodes that the cluster should have");
 const READY: Gauge = ("kv_cluster_nodes_ready", "Nodes that serve or copy data as they should");
 const FAILOVER: Gauge =
     ("kv_cluster_last_failover_timestamp_seconds", "When the latest loss of a master was noticed");
+const LAST_LOSS: Gauge = (
+    "kv_cluster_last_data_loss_timestamp_seconds",
+    "When the latest restart of a shard with missing data was reported",
+);
+
+/// The values of the label `extent`.
+const EXTENTS: [(Extent, &str); 3] =
+    [(Extent::All, "all"), (Extent::Partial, "partial"), (Extent::Unknown, "unknown")];
 
 const BACKUP_UP: Gauge = ("kv_backup_up", "Whether kv-backup answers the operator");
 const PROBLEMS: Gauge =
@@ -60,16 +70,33 @@ pub(super) fn register<'a>(
     sites: &[(Key, SiteState)],
 ) {
     let mut families: BTreeMap<Gauge, Family<Vec<Label>, gauge::Gauge>> = BTreeMap::new();
+    let mut losses: Option<Family<Vec<Label>, Counter>> = None;
     for KvCluster { metadata, status, .. } in clusters {
         let (Some(namespace), Some(name), Some(status)) = (&metadata.namespace, &metadata.name, status)
         else {
             continue;
         };
+        let labels = |label: Option<Label>| -> Vec<Label> {
+            [("namespace", namespace.clone()), ("kvcluster", name.clone())].into_iter().chain(label).collect()
+        };
         for (gauge, label, value) in samples(status) {
-            let mut labels = vec![("namespace", namespace.clone()), ("kvcluster", name.clone())];
-            labels.extend(label);
-            families.entry(gauge).or_default().get_or_create(&labels).set(value);
+            families.entry(gauge).or_default().get_or_create(&labels(label)).set(value);
         }
+        let Some(record) = metadata.annotations.as_ref().and_then(restarts::Record::read) else { continue };
+        for (extent, value) in EXTENTS {
+            let (labels, known) = (labels(Some(("extent", value.to_owned()))), record.losses.get(&extent));
+            // A series that begins at 0 lets `increase` see the first loss, too.
+            losses
+                .get_or_insert_default()
+                .get_or_create(&labels)
+                .inc_by(known.map_or(0, |known| known.count));
+            if let Some(known) = known {
+                families.entry(LAST_LOSS).or_default().get_or_create(&labels).set(known.last);
+            }
+        }
+    }
+    if let Some(losses) = losses {
+        registry.register("kv_cluster_data_losses", "Restarts of shards that lost data, or may have", losses);
     }
     let backups = backups.iter().map(|(key, state)| (key, None, backup_samples(state)));
     let peers = sites.iter().flat_map(|(key, state)| {

@@ -1,0 +1,112 @@
+//! Receipts for shards that have restarted with less data than they had, or that may have.
+
+use kv_core::id::Epoch;
+use kv_core::terms::{DataLoss, Restart, TermHistory};
+
+use super::{News, Receipts, draft};
+use crate::crd::{Lost, Proposer, Receipt, ReceiptKind};
+use crate::object::MicroTime;
+use crate::restarts::{Extent, Record};
+
+impl Receipts {
+    /// The record for the next operator. Store it only after the receipts have been published.
+    pub(crate) fn record(&self, uid: &str) -> Record {
+        let checked =
+            self.shards.iter().filter_map(|(index, shard)| Some((*index, shard.monitor.checkpoint()?)));
+        Record { uid: uid.to_owned(), checked: checked.collect(), losses: self.losses.clone() }
+    }
+
+    /// Adds a restart to the receipt of its election, or creates a receipt if data may have been lost and
+    /// there is none. That happens if the master has kept its name, or if no operator was running.
+    pub(super) fn report_restart(
+        &mut self,
+        shard: u16,
+        restart: &Restart,
+        history: &TermHistory,
+        now: &MicroTime,
+    ) -> Option<News> {
+        let (term, (lost, discarded_bytes)) = (&restart.term, receipt_fields(restart.loss));
+        let state = self.shards.entry(shard).or_default();
+        let is_election_of_term = |receipt: &&mut Receipt| {
+            let mut terms = history.between(Epoch(receipt.epoch_before), Epoch(receipt.epoch));
+            receipt.shard == shard && receipt.to == term.master && terms.next_back() == Some(term)
+        };
+        let existing = self.kept.iter_mut().find(is_election_of_term).filter(|_| !restart.reuses_epoch);
+        let receipt = match existing {
+            Some(receipt) => {
+                (receipt.lost, receipt.discarded_bytes) = (lost, discarded_bytes);
+                if let Some(open) = state.open.as_mut().filter(|open| open.epoch == receipt.epoch) {
+                    open.clone_from(receipt);
+                }
+                receipt.clone()
+            }
+            None if lost == Lost::None => return None,
+            None => {
+                let by =
+                    if state.proposed == Some(term.epoch) { Proposer::Operator } else { Proposer::Others };
+                let receipt = new_receipt(shard, restart, by, now);
+                // An election after this restart may have its receipt already.
+                let is_later = |other: &Receipt| {
+                    other.shard == shard && history.between(term.epoch, Epoch(other.epoch)).next().is_some()
+                };
+                let latest = self.kept.first().filter(|other| is_later(other));
+                self.keep(usize::from(latest.is_some()), receipt.clone());
+                receipt
+            }
+        };
+        self.count_loss(receipt, restart.keys_before, now)
+    }
+
+    /// Counts the loss in a receipt for the metrics. Returns `None` if nothing was lost.
+    pub(super) fn count_loss(
+        &mut self,
+        receipt: Receipt,
+        keys_before: Option<u64>,
+        now: &MicroTime,
+    ) -> Option<News> {
+        let losses = self.losses.entry(Extent::of(receipt.lost)?).or_default();
+        (losses.count, losses.last) = (losses.count.saturating_add(1), now.0.as_second());
+        Some(News::Restarted { receipt, keys_before })
+    }
+}
+
+/// The values of `lost` and `discardedBytes`.
+pub(super) fn receipt_fields(loss: DataLoss) -> (Lost, Option<u64>) {
+    match loss {
+        DataLoss::None => (Lost::None, None),
+        DataLoss::Bytes(bytes) => (Lost::Discarded, Some(bytes)),
+        DataLoss::AtLeast(bytes) => (Lost::AtLeast, Some(bytes)),
+        DataLoss::All => (Lost::All, None),
+        DataLoss::Unknown => (Lost::Unknown, None),
+    }
+}
+
+fn new_receipt(shard: u16, Restart { term, loss, .. }: &Restart, by: Proposer, now: &MicroTime) -> Receipt {
+    let (lost, discarded_bytes) = receipt_fields(*loss);
+    let (reason, message) = match lost {
+        Lost::All => ("FoundingAnew", "no node had the shard's data after a restart"),
+        _ => ("RestartedFromDisk", "no node had the shard's data in memory, so it was loaded from disk"),
+    };
+    let started = draft::time(term.started_ms);
+    Receipt {
+        shard,
+        from: term.predecessor.as_ref().map_or(&term.master, |before| &before.master).clone(),
+        to: term.master.clone(),
+        kind: ReceiptKind::Unplanned,
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        by,
+        node: None,
+        epoch_before: term.predecessor.as_ref().map_or(0, |before| before.epoch.0),
+        epoch: term.epoch.0,
+        last_served: None,
+        detected: started.clone().unwrap_or_else(|| now.clone()),
+        promised: None,
+        accepted: started,
+        served: None,
+        interruption: None,
+        candidates: Vec::new(),
+        lost,
+        discarded_bytes,
+    }
+}

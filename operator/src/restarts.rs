@@ -1,0 +1,59 @@
+//! The annotation that records which restarts of shards have been checked for data loss, and how many have
+//! lost data. With it, a loss is reported once even if the operator is replaced, or if no node remembers
+//! the shard.
+
+use std::collections::BTreeMap;
+
+use kv_core::terms::Checkpoint;
+use serde::{Deserialize, Serialize};
+
+use crate::crd::Lost;
+use crate::provider::Annotations;
+
+pub(crate) const ANNOTATION: &str = "kvcluster.io/restarts";
+
+/// How much data a restart has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Extent {
+    All,
+    Partial,
+    /// The restart may have lost nothing, but there is no proof.
+    Unknown,
+}
+
+impl Extent {
+    /// `None` if nothing was lost.
+    pub(crate) fn of(lost: Lost) -> Option<Self> {
+        match lost {
+            Lost::None | Lost::NoneByQuorum => None,
+            Lost::Discarded | Lost::AtLeast => Some(Self::Partial),
+            Lost::Unknown => Some(Self::Unknown),
+            Lost::All => Some(Self::All),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LossCount {
+    pub count: u64,
+    /// When the latest loss was reported, in Unix seconds.
+    pub last: i64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    /// The cluster's UID. A record that was copied from another KvCluster is ignored.
+    pub uid: String,
+    pub checked: BTreeMap<u16, Checkpoint>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub losses: BTreeMap<Extent, LossCount>,
+}
+
+impl Record {
+    /// `None` if the annotation is missing or invalid.
+    pub(crate) fn read(annotations: &Annotations) -> Option<Self> {
+        serde_json::from_str(annotations.get(ANNOTATION)?).ok()
+    }
+}
