@@ -12,12 +12,15 @@ use crate::shard::ShardConfig;
 const PROOF_TIMEOUT_MS: u64 = 5000;
 
 /// The epoch and start time of the last restart that was checked. The operator stores it for its successors.
+///
+/// Until a master has reported a term, there is no start time, and the epoch is the first in which the shard
+/// was seen with slots. Restarts up to that epoch, such as the bootstrap, are not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint(Epoch, u64);
+pub struct Checkpoint(Epoch, Option<u64>);
 
 impl Checkpoint {
     fn of(term: &Term) -> Self {
-        Self(term.epoch, term.started_ms)
+        Self(term.epoch, Some(term.started_ms))
     }
 }
 
@@ -36,8 +39,8 @@ pub struct Restart {
 #[derive(Clone, Debug, Default)]
 pub struct RestartMonitor {
     checkpoint: Option<Checkpoint>,
-    /// An epoch in which the shard had slots. Without a checkpoint, restarts after this epoch are new.
-    first_epoch: Option<Epoch>,
+    /// The epoch in the status of an earlier operator, if that shows the shard with slots.
+    status_epoch: Option<Epoch>,
     /// The last position that a master reported.
     last_seen: Option<Position>,
 }
@@ -45,8 +48,9 @@ pub struct RestartMonitor {
 impl RestartMonitor {
     /// Continues from what an earlier operator has stored.
     #[must_use]
-    pub fn resume(checkpoint: Option<Checkpoint>, first_epoch: Option<Epoch>) -> Self {
-        Self { checkpoint, first_epoch, last_seen: None }
+    pub fn resume(checkpoint: Option<Checkpoint>, status_epoch: Option<Epoch>) -> Self {
+        let checkpoint = checkpoint.or(status_epoch.map(|epoch| Checkpoint(epoch, None)));
+        Self { checkpoint, status_epoch, last_seen: None }
     }
 
     /// What to store once the returned restarts have been reported.
@@ -65,7 +69,7 @@ impl RestartMonitor {
         // A shard that follows a source gets its data from there again.
         let owns_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
         if owns_data {
-            self.first_epoch.get_or_insert(config.epoch);
+            self.checkpoint.get_or_insert(Checkpoint(config.epoch, None));
         }
         let is_master = |report: &&NodeReport| {
             report.id == config.master
@@ -76,11 +80,13 @@ impl RestartMonitor {
             return Vec::new();
         };
         let terms: Vec<_> = history.between(Epoch(0), config.epoch).collect();
-        if self.checkpoint.is_none() && terms.last().is_some_and(|term| term.master == master.name) {
-            self.checkpoint = self.first_epoch.map(|epoch| {
-                let last = terms.iter().rfind(|term| term.is_restart && term.epoch <= epoch);
-                last.map_or(Checkpoint(epoch, 0), |term| Checkpoint::of(term))
-            });
+        if let Some(Checkpoint(epoch, None)) = self.checkpoint
+            && terms.last().is_some_and(|term| term.master == master.name)
+        {
+            // If the epoch has decreased, all of these terms are newer than the checkpoint.
+            let last =
+                terms.iter().rfind(|term| term.is_restart && (term.epoch..=config.epoch).contains(&epoch));
+            self.checkpoint = Some(last.map_or(Checkpoint(epoch, Some(0)), |term| Checkpoint::of(term)));
         }
         let mut restarts = Vec::new();
         for term in self.unchecked(&terms) {
@@ -99,7 +105,9 @@ impl RestartMonitor {
     }
 
     fn unchecked<'a>(&self, terms: &[&'a Term]) -> Vec<&'a Term> {
-        let Some(checkpoint @ Checkpoint(epoch, started_ms)) = self.checkpoint else { return Vec::new() };
+        let Some(checkpoint @ Checkpoint(epoch, Some(started_ms))) = self.checkpoint else {
+            return Vec::new();
+        };
         // Nodes that have lost their directories, or got older ones back, use earlier epochs again.
         let may_reuse_epochs = terms.iter().all(|term| Checkpoint::of(term) != checkpoint);
         let is_new = |term: &&Term| {
@@ -114,7 +122,7 @@ impl RestartMonitor {
     fn assess(&self, term: &Term, history: &TermHistory) -> Restart {
         let (start, end) = (term.start, history.ended_before(term).map(|(_, end)| end));
         let known_epoch = self.last_seen.map(|seen| seen.epoch).max(self.checkpoint.map(|known| known.0));
-        let known_epoch = known_epoch.max(self.first_epoch.filter(|epoch| *epoch < term.epoch));
+        let known_epoch = known_epoch.max(self.status_epoch.filter(|epoch| *epoch < term.epoch));
         // A higher offset alone proves nothing, because the stream also carries heartbeats.
         let reached = end.unwrap_or(start);
         let missing = self.last_seen.filter(|seen| reached.is_behind(*seen) && reached.keys != seen.keys);

@@ -69,6 +69,7 @@ impl World {
                 self.assert_only_one_serves(i, write);
                 self.losses.entry(shard).or_default().acknowledge(&self.nodes[i], write);
             }
+            self.losses.entry(self.nodes[i].shard).or_default().forget_if_empty(&self.nodes[i]);
         }
     }
 

@@ -28,9 +28,7 @@ pub struct LossOracle {
     /// Whether a failover has lost writes since a term last served. A later restart is then not to blame.
     is_lost_by_failover: bool,
     checkpoint: Option<Checkpoint>,
-    /// The epoch in the stored status, if that shows the shard with slots.
-    status_epoch: Option<Epoch>,
-    /// The first such epoch. Nothing can be reported of a shard before an operator has stored that it exists.
+    /// The epoch in which an operator first stored a checkpoint. It cannot report earlier losses.
     first_epoch: Option<Epoch>,
 }
 
@@ -44,6 +42,15 @@ impl LossOracle {
         let is_failover =
             node.term.as_ref().is_some_and(|term| !term.is_restart && term.started_ms > self.last_start());
         self.is_lost_by_failover |= is_failover && !self.acknowledged.iter().all(|write| node.has(write));
+    }
+
+    /// A shard whose keys have all expired or been deleted has nothing to lose.
+    pub fn forget_if_empty(&mut self, node: &Node) {
+        if node.data.keys.is_empty()
+            && self.served.last().is_some_and(|(last, _)| node.term.as_ref() == Some(last))
+        {
+            self.acknowledged.clear();
+        }
     }
 
     /// Takes in a write that this master has acknowledged.
@@ -159,7 +166,7 @@ impl World {
             let (oracle, history) = (self.losses.entry(shard.index).or_default(), history(config));
             let monitor = monitors
                 .entry(shard.index)
-                .or_insert_with(|| RestartMonitor::resume(oracle.checkpoint, oracle.status_epoch));
+                .or_insert_with(|| RestartMonitor::resume(oracle.checkpoint, None));
             for restart in monitor.observe(config, &seen.nodes, &history) {
                 if restart.loss != DataLoss::None {
                     oracle.reported_ms = oracle.reported_ms.max(restart.term.started_ms);
@@ -167,8 +174,7 @@ impl World {
                 }
             }
             oracle.checkpoint = monitor.checkpoint();
-            oracle.status_epoch = (!config.slots.is_empty()).then_some(config.epoch);
-            oracle.first_epoch = oracle.status_epoch.map(|epoch| oracle.first_epoch.unwrap_or(epoch));
+            oracle.first_epoch = oracle.checkpoint.map(|_| oracle.first_epoch.unwrap_or(config.epoch));
             if let Some(term) = oracle.false_proof(&history).cloned() {
                 panic!("nothing is said to be lost at {term:?}: {history:#?}\n{}", self.history());
             }

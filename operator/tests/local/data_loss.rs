@@ -16,7 +16,7 @@ fn start(replicas: usize, rest: &str) -> Cluster {
     let cluster = Cluster::ready(&format!(
         "{{shards: 1, replicasPerShard: {replicas}, proxy: {{replicas: 0}}, {rest}}}"
     ));
-    cluster.wait_for("the shard is recorded", |status| !record(status).is_null());
+    cluster.wait_for("the shard is recorded", |status| record(status)["checked"]["0"][1].is_u64());
     cluster
 }
 
