@@ -11,7 +11,7 @@ fn lease(holder: &str, renewed: &str) -> (u16, Value) {
     (200, json!({ "metadata": { "name": "own" }, "spec": spec }))
 }
 
-/// A cluster whose status calls two nodes and a proxy ready.
+/// A cluster whose status reports two nodes and a proxy as ready.
 fn cluster(change: impl Fn(&mut Value)) -> KvCluster {
     let mut cluster = object(&json!({ "generation": 2, "annotations": { names::OPERATOR: "system/own" } }));
     let ready = json!({ "type": "Ready", "status": "True", "reason": "R", "message": "m", "lastTransitionTime": LONG_AGO });
