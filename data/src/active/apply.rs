@@ -1,4 +1,4 @@
-//! Takes in updates.
+//! Validates and applies updates.
 
 use kv_crdt::{Admission, Atom, Context, Delta, Edit, Kind, Malformed, Update, Wire};
 
@@ -20,11 +20,13 @@ fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
     (db < keyspace.databases()).then_some(()).ok_or(Malformed)
 }
 
-/// Fails if an atom of another site has a payload that this node cannot read. Its dot would stand for a value that is not here.
+/// Fails if an atom from another site has a payload that this node cannot decode. Accepting it would record a
+/// dot for a value that is missing here.
 pub(super) fn check_payload(atom: &Atom<'_>) -> CommandResult {
     match atom.is_dump().then(|| restore(atom.bytes())) {
         Some(Err(why)) => Err(CommandError::text(format!(
-            "ERR a value of the other site cannot be read ({why}); update spec.image, or delete the key at the primary"
+            "ERR a value from the other site cannot be read ({why}); update spec.image, or delete the key \
+             at the primary"
         ))),
         _ => Ok(()),
     }
@@ -44,11 +46,12 @@ pub fn grows(update: &[u8]) -> bool {
     }
 }
 
-/// What to do with an update of another site. A context is never applied: it is known, or shows that the slot is behind. A value that
-/// cannot be read leaves its slot behind, too, and the merge says why.
+/// Decides how to handle an update from another site. A context update is never applied: it is either already
+/// known or shows that the slot is behind. An undecodable value also marks its slot as behind, and the
+/// subsequent merge reports the error.
 ///
 /// # Errors
-/// If it is no update, or one of a site with other key groups or more databases.
+/// If the update is malformed, or comes from a site with different key groups or more databases.
 pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission, Malformed> {
     let none = Context::default();
     let own = |slot| keyspace.active().and_then(|active| active.context(slot)).unwrap_or(&none);
@@ -73,10 +76,10 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     })
 }
 
-/// Applies an update of this site's stream, or one that was [admitted](admit).
+/// Applies an update from this site's replication stream, or a remote update that was [admitted](admit).
 ///
 /// # Errors
-/// If it is no update, or if a command in it fails.
+/// If the update is malformed, or one of its commands fails.
 pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
     let update = Update::decode(update)?;
     let active = ctx.keyspace.active_mut();
@@ -109,7 +112,7 @@ fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> Comma
             run(ctx, name, edit)?;
             open.is_done = true;
         }
-        // The target of a move gets the result later.
+        // The target of a slot migration receives the edited value later.
         Some(_) => {
             delta.changes.iter_mut().for_each(|change| change.adds.retain(|atom| atom.reset().is_some()))
         }
@@ -125,7 +128,7 @@ fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> Comma
     Ok(())
 }
 
-/// Runs the commands of an edit, which may use no other key.
+/// Runs the commands of an edit. They must not access any other key.
 fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
     let db = std::mem::replace(&mut ctx.db, name.db);
     let outcome = edit.commands.iter().try_for_each(|words| {
@@ -142,7 +145,7 @@ fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
     outcome
 }
 
-/// Records the events of the commands that would have had this effect.
+/// Records the keyspace events that equivalent commands would have raised.
 #[cold]
 fn notify(ctx: &mut Ctx<'_>, key: &Key<'_>, before: Option<Kind>) {
     let entry = key.name.entry(ctx.keyspace, Layer::Keys);

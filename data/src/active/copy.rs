@@ -1,4 +1,4 @@
-//! All atoms of a slot: for a site that is behind, and for the target of a move.
+//! Copies all atoms of a slot, either to a site that is behind or to the target of a slot migration.
 
 use std::borrow::Cow;
 
@@ -15,24 +15,26 @@ use super::{Updates, absent, context};
 use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer};
 
-/// The most changes in one update, and about how many elements a step of a [`Walk`] visits.
+/// Maximum number of changes per update. Also the approximate number of elements visited per [`Walk`] step.
 const MOST_CHANGES: usize = 256;
 
-/// Visits the atoms of a slot in steps. An atom that exists all the time is visited, whatever else changes.
+/// Iterates incrementally over the atoms of a slot. An atom that exists for the whole iteration is always
+/// visited, regardless of concurrent changes.
 #[derive(Debug, Default)]
 pub struct Walk {
-    /// The stored database that is scanned, and the place in it.
+    /// The stored database being scanned, and the scan cursor within it.
     stored: usize,
     cursor: u64,
-    /// The stored database at which it ends; `None` after the last.
+    /// The stored database at which the walk stops (exclusive), or `None` to scan through the last database.
     end: Option<usize>,
-    /// The keys that the scan has found, and the place among the elements of the last one.
+    /// Keys found by the scan but not yet visited, and the cursor into the elements of the last key.
     found: Vec<(Layer, usize, Box<[u8]>)>,
     within: u64,
 }
 
 impl Walk {
-    /// Shows some registers, without the bytes of shared atoms. Returns false at the end.
+    /// Calls `show` for the next batch of registers. Shared atoms are passed without their bytes. Returns
+    /// false when the walk is complete.
     pub(super) fn step(
         &mut self,
         keyspace: &Keyspace,
@@ -64,7 +66,7 @@ impl Walk {
         true
     }
 
-    /// A walk through one layer.
+    /// Creates a walk over a single layer.
     pub(super) fn only(keyspace: &Keyspace, layer: Layer) -> Self {
         Self {
             stored: keyspace.stored(layer, 0),
@@ -90,9 +92,10 @@ impl Walk {
         true
     }
 
-    /// Adds the updates that give the target of a move some more atoms. Returns how many keys they begin, or `None` at the end.
+    /// Appends updates that send the next batch of atoms to the migration target. Returns the number of new
+    /// keys in the batch, or `None` when the walk is complete.
     ///
-    /// The target must have got [`Updates::push_slot`] first, and all updates since.
+    /// The target must already have received [`Updates::push_slot`] and every update since.
     pub fn send(&mut self, keyspace: &Keyspace, slot: Slot, out: &mut Updates) -> Option<u64> {
         let (mut patch, mut keys) = (Patch::new(slot, out), 0);
         let goes_on = self.step(keyspace, slot, |layer, name, place, register| {
@@ -105,7 +108,7 @@ impl Walk {
     }
 }
 
-/// The atoms of a register, with the bytes of the shared one.
+/// Returns the atoms of a register, with the shared atom's bytes filled in.
 fn with_bytes<'a>(
     keyspace: &'a Keyspace,
     name: Name<'_>,
@@ -121,7 +124,7 @@ fn with_bytes<'a>(
     register.into_atoms()
 }
 
-/// Collects changes that are no writes into one update for each key.
+/// Batches changes that do not originate from a write into one update per key.
 struct Patch<'u> {
     key: Vec<u8>,
     delta: Delta<'static>,
@@ -168,7 +171,7 @@ impl<'u> Patch<'u> {
     }
 }
 
-/// The state of a slot, for a site with the context `base`. `None` if that site has all of it.
+/// Returns the state of a slot for a site whose context is `base`, or `None` if that site is up to date.
 #[must_use]
 pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'_>> {
     let context = Some(context(keyspace, slot)).filter(|own| !base.covers_all(own))?;
@@ -189,16 +192,19 @@ pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'
     Some(SlotCopy { slot, base, context, absent, live, missing })
 }
 
-/// The updates that merge a copy, to be [applied](super::apply) in one step. There are none if it does not [fit](SlotCopy::fits).
+/// Returns the updates that merge a slot copy. They must be [applied](super::apply) atomically. The result is
+/// empty if the copy does not [fit](SlotCopy::fits).
 ///
 /// # Errors
-/// If the copy is of a site with other key groups or more databases, or has a value that cannot be read.
+/// If the copy comes from a site with different key groups or more databases, or contains an undecodable
+/// value.
 pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, CommandError> {
     let (mut own, mut out) = (context(keyspace, copy.slot), Updates::default());
     if !copy.fits(&own) || own.covers_all(&copy.context) {
         return Ok(out);
     }
-    // What was replaced goes in the same change as its successor comes. So no key vanishes in between, and no conflict is seen.
+    // Remove a replaced atom in the same change that adds its successor, so that the key never disappears and
+    // no false conflict is recorded.
     let mut changes = std::collections::BTreeMap::new();
     let (mut walk, mut merge) = (Walk::default(), Merge::new(copy, &own));
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
@@ -251,8 +257,8 @@ pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
     copy.adds(&own).map(|it| size(&it.key, &it.place, &it.atom)).sum::<usize>() > removed
 }
 
-/// The updates that remove some keys of a slot that is not this shard's. They concern no other site. There are none once each key that
-/// is left can be deleted as on any node.
+/// Returns updates that remove a batch of keys from a slot that this shard does not own. They do not affect
+/// other sites. The result is empty once all remaining keys can be deleted the ordinary way.
 #[must_use]
 pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
     const KEYS: usize = 64;

@@ -1,4 +1,4 @@
-//! Evicts strings from this site alone. [`kv_crdt::Absent`] has the rules.
+//! Evicts strings from the local site only. See [`kv_crdt::Absent`] for the rules.
 
 use kv_core::slot::Slot;
 use kv_crdt::{Context, Update, Wire, is_evictable};
@@ -7,16 +7,16 @@ use super::Site;
 use super::stored::{Header, Name};
 use crate::keyspace::{Active, Keyspace, Layer, Policy, Pool};
 
-/// How often keys are drawn before a site gives up, since it has too few that it may evict.
+/// Maximum number of sampling rounds before eviction gives up because too few keys are evictable.
 const MOST_DRAWS: usize = 32;
 
-/// The context of what a slot has evicted, unless that is nothing.
+/// Returns the context of a slot's evicted atoms, or `None` if it has evicted nothing.
 #[inline]
 pub(super) fn evicted(keyspace: &Keyspace, slot: Slot) -> Option<&Context> {
     keyspace.active()?.evicted(slot)
 }
 
-/// Removes what is left of an evicted key besides its entry.
+/// Removes the metadata that remains after an evicted key's entry has been deleted.
 pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, atoms: &Context) {
     if name.entry(keyspace, Layer::Headers).is_some() {
         name.remove(keyspace, Layer::Headers);
@@ -24,22 +24,24 @@ pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, atoms:
     keyspace.active_mut().add_absent(slot, |absent| absent.add_eviction(atoms, name.db, name.key));
 }
 
-/// Forgets the [tombstones](kv_crdt::Tombstone) from before a Unix time, and the oldest of the others if they take more than so many bytes.
-/// With another time than before, it visits all of them.
+/// Drops the [tombstones](kv_crdt::Tombstone) older than the Unix time `before_ms`, then the oldest remaining
+/// ones if they exceed `most_bytes`. Scans all tombstones whenever `before_ms` differs from the previous
+/// call.
 pub fn forget_tombstones(keyspace: &mut Keyspace, before_ms: u64, most_bytes: usize) {
     let active = keyspace.active_mut();
     active.expire_tombstones(before_ms);
     active.limit_tombstones(most_bytes);
 }
 
-/// The bytes of all tombstones.
+/// Memory used by all tombstones, in bytes.
 #[must_use]
 pub fn tombstones_memory(keyspace: &Keyspace) -> usize {
     keyspace.active().map_or(0, Active::tombstones_memory)
 }
 
-/// The database in which an update creates its key with a value that may have lost against an evicted one. The key is then best evicted
-/// again, since the other sites would show the winner.
+/// If an update creates its key with a value that may have lost to an evicted value, returns the key's
+/// database. The caller should then evict the key again, because the other sites would return the winning
+/// value.
 #[must_use]
 pub fn may_have_lost(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Option<usize> {
     let latest = evicted(keyspace, Update::slot(update)?)?.last_dots().iter().max()?;
@@ -49,7 +51,7 @@ pub fn may_have_lost(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Option<u
 }
 
 impl Site {
-    /// Like [`Keyspace::evict`]. It adds the update for the replicas to [`Site::written`].
+    /// Like [`Keyspace::evict`], but also appends the update for the replicas to [`Site::written`].
     pub fn evict(
         &mut self,
         keyspace: &mut Keyspace,
@@ -64,7 +66,7 @@ impl Site {
         })
     }
 
-    /// Evicts a key if its type and the policy allow it, and returns whether it has.
+    /// Evicts a key if its type and the policy allow it. Returns whether the key was evicted.
     pub fn evict_key(&mut self, keyspace: &mut Keyspace, policy: Policy, db: usize, key: &[u8]) -> bool {
         let name = Name { db, key };
         let (header, entry) = (name.header(keyspace).0, name.entry(keyspace, Layer::Keys));
@@ -78,7 +80,7 @@ impl Site {
         is_evicted
     }
 
-    /// Evicts the atoms of a key that has no entry any more.
+    /// Evicts the atoms of a key whose entry has already been removed.
     pub(super) fn note_eviction(&mut self, keyspace: &mut Keyspace, name: Name<'_>, header: &Header) {
         let atoms = header.whole.atoms().iter().chain(header.expiry.atoms()).map(|atom| atom.dot).collect();
         let slot = keyspace.groups().slot(name.key);

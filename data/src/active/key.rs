@@ -1,4 +1,4 @@
-//! Changes the atoms of one key, and makes its value follow.
+//! Changes the atoms of one key and keeps its visible value in sync with them.
 
 use std::borrow::Cow;
 
@@ -12,30 +12,30 @@ use crate::keyspace::value::{Hash, Set, ZSet};
 use crate::keyspace::{At, Expire, Keyspace, Layer};
 use crate::rdb::dump::restore;
 
-/// A conflict shows this many bytes of a key or element.
+/// Key and element names in a conflict record are truncated to this many bytes.
 const SHOWN_NAME: usize = 256;
 
-/// A key whose atoms are being changed. [`Key::close`] stores what is left.
+/// A key whose atoms are being changed. [`Key::close`] stores the pending changes.
 #[derive(Debug)]
 pub(super) struct Key<'k> {
     pub name: Name<'k>,
     pub slot: Slot,
     now: u64,
-    /// Its whole value has the records of removals, too.
+    /// Unlike in the stored header, the whole-value register here includes reset records.
     pub header: Header,
     was_stored: bool,
     had_resets: bool,
-    /// The kind that clients see.
+    /// The kind that is visible to clients.
     pub kind: Option<Kind>,
-    /// The atom of the whole value that has no bytes.
+    /// The shared atom of the whole-value register, which is stored without its bytes.
     pub shared: Option<Dot>,
-    /// A command has made the value what the atoms are going to show.
+    /// Whether a command has already updated the visible value, so that only the atoms need to change.
     pub is_done: bool,
-    /// What that command has incremented, as it was before.
+    /// The previous value, if the command was an increment.
     pub before: Option<Vec<u8>>,
-    /// The last value that was added to the whole value, and whether that has changed at all.
+    /// `Some` if the whole-value register has changed. Holds the dot of the last value added to it, if any.
     whole_change: Option<Option<Dot>>,
-    /// How the value has changed, for events.
+    /// How the value has changed. Used for keyspace events.
     pub has_gained: bool,
     pub has_lost: bool,
     pub has_new_expiry: bool,
@@ -65,7 +65,7 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// Changes the atoms, and adds the span to the context of the slot.
+    /// Applies a delta to the atoms and adds its span to the slot's context.
     pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
         let (before, is_removal) = (self.kind, delta.is_removal());
         let clashes = self.header.kinds().count().max(1);
@@ -164,7 +164,7 @@ impl<'k> Key<'k> {
         self.name.store(keyspace, Layer::Elements, place, &register);
     }
 
-    /// Stores the records of removals, and takes them out of the register.
+    /// Moves the reset records from the register to their storage layer.
     fn store_resets(
         &self,
         keyspace: &mut Keyspace,
@@ -179,7 +179,8 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// Makes the value show a register that has changed. `old` was its shared atom, and `added` is a new value.
+    /// Updates the visible value after a register has changed. `old` is the register's previous shared atom,
+    /// and `added` is the newly added value.
     fn follow(
         &mut self,
         keyspace: &mut Keyspace,
@@ -214,7 +215,7 @@ impl<'k> Key<'k> {
         self.before.take().or_else(now).unwrap_or_default()
     }
 
-    /// Writes what clients see at a place.
+    /// Writes the client-visible value at a place.
     fn put(&mut self, keyspace: &mut Keyspace, place: &Place<'_>, register: &Register<'_>) {
         let (value, expire) =
             (register.shown(), Expire::time(kv_crdt::expiry(register, &self.header.expiry)));
@@ -222,7 +223,8 @@ impl<'k> Key<'k> {
         let is_dump = matches!(&value, Some(Shown::Atom(atom)) if atom.is_dump());
         let bytes = value.as_ref().map(Shown::bytes);
         let score = |bytes| str::from_utf8(bytes).ok()?.parse().ok().filter(|score: &f64| !score.is_nan());
-        // The key has no value of another type: `show` has removed it. A payload of another site was checked on its arrival.
+        // The key cannot hold a value of another type, because `show` has removed it. Payloads from other
+        // sites were validated on arrival.
         let has_changed = keyspace.aside(false, |keyspace| match (place.kind, bytes) {
             (Kind::Hash, Some(bytes)) => {
                 keyspace.upsert(at, key, |hash: &mut Hash| hash.set(name, bytes)).is_ok()
@@ -250,7 +252,7 @@ impl<'k> Key<'k> {
         *if bytes.is_some() { &mut self.has_gained } else { &mut self.has_lost } |= has_changed;
     }
 
-    /// Lets the key show another kind. The whole value is written by [`Key::close`].
+    /// Changes which kind is visible to clients. A whole value is written later, by [`Key::close`].
     fn show(&mut self, keyspace: &mut Keyspace, kind: Option<Kind>) {
         let Some(old) = Some(std::mem::replace(&mut self.kind, kind)).filter(|old| *old != kind) else {
             return;
@@ -274,7 +276,7 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// The live registers of a kind of elements.
+    /// Returns the live element registers of the given kind.
     fn elements(&self, keyspace: &Keyspace, kind: Option<Kind>) -> Vec<(Place<'static>, Register<'static>)> {
         let Some(kind) = kind.filter(|kind| *kind != Kind::Whole && self.header.is_live(*kind)) else {
             return Vec::new();
@@ -306,7 +308,7 @@ impl<'k> Key<'k> {
         active.conflicts_total += 1;
     }
 
-    /// Writes the whole value, the time to live and the header.
+    /// Writes the whole value, the TTL and the header.
     pub(super) fn close(&mut self, keyspace: &mut Keyspace) {
         let (at, key) = (At { db: self.name.db, now: self.now }, self.name.key);
         let expire_at = kv_crdt::expiry(&self.header.whole, &self.header.expiry);

@@ -1,7 +1,8 @@
-//! The data of an active-active site: [`kv_crdt`]'s atoms beside the values that clients see.
+//! Data storage for an active-active site, which keeps [`kv_crdt`] atoms alongside the client-visible values.
 //!
-//! A client's command runs as on any node. Its row then says which atoms change ([`Site::write`]). All changes of data are [`Update`]s,
-//! and [`apply`] is the one way in which replicas, files, the targets of moves and other sites take them in.
+//! A client command runs as it would on any node. Its command table entry then determines which atoms change
+//! ([`Site::write`]). Every data change is expressed as an [`Update`]. Replication, file loading, slot
+//! migration and other sites all process updates through [`apply`].
 
 mod apply;
 mod copy;
@@ -23,22 +24,25 @@ use kv_crdt::{Absent, Context, Origin, Update, Wire};
 
 use crate::keyspace::{Keyspace, Layer};
 
-/// How many conflicts a node remembers, and for how many milliseconds.
+/// Maximum number of conflicts that a node retains, and their retention time in milliseconds.
 const MOST_CONFLICTS: usize = 1000;
 const CONFLICTS_MS: u64 = 24 * 3600 * 1000;
 
-/// What a master needs to write.
+/// The state that a master needs to process writes.
 #[derive(Debug, Default)]
 pub struct Site {
-    /// The site that writes what does not merge, unless that is this one.
+    /// The primary site, which accepts non-mergeable writes. `None` if the local site is the primary.
     pub primary: Option<String>,
-    /// The site has not been told yet which one that is, and so must not take itself for it.
+    /// Whether the primary site is still unknown. Until it is known, this site must not act as the primary.
     pub awaits_primary: bool,
-    /// Some slots have not [caught up](Update::CaughtUp). A new list there would replace the one that the other sites have.
+    /// Whether some slots have not [caught up](Update::CaughtUp). A list created in such a slot would
+    /// overwrite the list at the other sites.
     pub awaits_peers: bool,
-    /// Up to which Unix time it has the writes of all other sites, or has given up waiting for them.
+    /// The Unix time up to which this site has received the writes of all other sites, or has stopped waiting
+    /// for them.
     pub heard_ms: u64,
-    /// What was written. It is applied already; the caller adds it to the stream, and clears it.
+    /// Updates that have been applied locally. The caller appends them to the replication stream and then
+    /// clears them.
     pub written: Updates,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,
@@ -62,7 +66,8 @@ impl Updates {
         self.bytes.get(start + key.len()..).unwrap_or_default()
     }
 
-    /// Adds the updates with which the move of a slot begins. Also an empty slot knows what was removed.
+    /// Appends the updates that start a slot migration. Even an empty slot needs them, because its context
+    /// records removals.
     pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
         self.push(b"", |out| Update::Absent(slot, absent(keyspace, slot, &Context::default())).write(out));
         self.push(b"", |out| Update::Context(slot, context(keyspace, slot)).write(out));
@@ -70,33 +75,33 @@ impl Updates {
         self.push(b"", |out| Update::CaughtUp(slot, slot, has_caught_up).write(out));
     }
 
-    /// Adds the updates by which these slots have [caught up](Update::CaughtUp).
+    /// Appends the updates that mark `slots` as [caught up](Update::CaughtUp).
     pub fn push_caught_up(&mut self, slots: &SlotSet) {
         for range in slots.ranges() {
             self.push(b"", |out| Update::CaughtUp(range.first, range.last, true).write(out));
         }
     }
 
-    /// The key and the bytes of each.
+    /// Iterates over the key and the encoded bytes of each update.
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let part = |range: &Range<usize>| self.bytes.get(range.clone()).unwrap_or_default();
         self.ranges.iter().map(move |(key, update)| (part(key), part(update)))
     }
 
-    /// How many there are.
+    /// The number of updates.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no updates.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Removes all. The memory is kept unless it is much.
+    /// Removes all updates. Keeps the allocation unless it is large.
     #[inline]
     pub fn clear(&mut self) {
         const KEPT: usize = 64 * 1024;
@@ -124,31 +129,31 @@ pub fn have_caught_up(keyspace: &Keyspace, slots: &SlotSet) -> bool {
     keyspace.active().is_some_and(|active| active.caught_up.is_superset(slots))
 }
 
-/// The origin of this node's writes; `None` until it writes.
+/// The origin of this node's writes, or `None` before its first write.
 #[must_use]
 pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
     keyspace.active()?.origin
 }
 
-/// The recent conflicts, the latest first.
+/// The recent conflicts, newest first.
 pub fn conflicts(keyspace: &Keyspace, now: u64) -> impl Iterator<Item = &Conflict> {
     let all = keyspace.active().into_iter().flat_map(|active| active.conflicts.iter().rev());
     all.filter(move |conflict| now.saturating_sub(conflict.time_ms) < CONFLICTS_MS)
 }
 
-/// How many conflicts there were since the data was loaded.
+/// The number of conflicts since the data was loaded.
 #[must_use]
 pub fn conflicts_total(keyspace: &Keyspace) -> u64 {
     keyspace.active().map_or(0, |active| active.conflicts_total)
 }
 
-/// The bytes that the records of removed increments take.
+/// Memory used by reset records, which track removed increments, in bytes.
 #[must_use]
 pub fn resets_memory(keyspace: &Keyspace) -> usize {
     keyspace.layer_memory(Layer::Resets)
 }
 
-/// About the bytes that the atoms of a key take outside of its entry.
+/// Approximate number of bytes that a key's atoms use outside its entry.
 #[must_use]
 pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
     let entries =
@@ -156,7 +161,7 @@ pub fn hidden_memory(keyspace: &Keyspace, db: usize, key: &[u8]) -> usize {
     entries.map(|entry| key.len() + entry.value.memory()).sum()
 }
 
-/// Whether a slot has atoms that are not in the entry of a key.
+/// Whether a slot has atoms in the hidden layers, outside the key entries.
 #[must_use]
 pub fn has_hidden(keyspace: &Keyspace, slot: Slot) -> bool {
     (keyspace.databases()..keyspace.stored_databases()).any(|db| keyspace.slot_len(db, slot) > 0)

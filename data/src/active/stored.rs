@@ -1,7 +1,7 @@
-//! Where the atoms of a key are stored.
+//! Storage layout of a key's atoms.
 //!
-//! A value that clients see is not stored twice: its atom is *shared*, and has no bytes. That is the winner of each register without
-//! increments, in the kind that the key shows.
+//! A client-visible value is not stored twice: its atom is *shared*, meaning that it holds no bytes of its
+//! own. In the key's visible kind, the winning atom of every register without increments is shared.
 
 use std::borrow::Cow;
 
@@ -11,27 +11,27 @@ use crate::keyspace::value::Hash;
 use crate::keyspace::{At, EntryRef, Expire, Keyspace, Layer, ValueRef};
 use crate::rdb::dump::dump;
 
-/// A key of a database.
+/// A key together with its database number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Name<'k> {
     pub db: usize,
     pub key: &'k [u8],
 }
 
-/// The atoms of a key that belong to no element, and a summary of the others.
+/// The key-level atoms of a key, plus a summary of its element atoms.
 #[derive(Debug, Default)]
 pub(super) struct Header {
     pub whole: Register<'static>,
     pub expiry: Register<'static>,
-    /// Has the dots of all elements.
+    /// Covers the dots of all elements.
     pub seen: Context,
-    /// The number of live registers of a hash, a set and a sorted set.
+    /// The number of live hash, set and sorted set registers, in that order.
     pub elements: [usize; 3],
-    /// How many of them have increments.
+    /// The number of element registers that contain increments.
     pub counters: usize,
 }
 
-/// The kind that a value has.
+/// Returns the kind of a value.
 pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
     match value {
         ValueRef::Hash(_) => Kind::Hash,
@@ -41,12 +41,12 @@ pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
     }
 }
 
-/// Whether a value is of a type that does not merge.
+/// Whether a value has a non-mergeable type.
 pub(super) const fn is_dump(value: ValueRef<'_>) -> bool {
     matches!(kind_of(value), Kind::Whole) && !matches!(value, ValueRef::Str { .. })
 }
 
-/// The bytes that a value shows at a place.
+/// Returns the client-visible bytes of a value at a place.
 pub(super) fn shown<'v>(value: ValueRef<'v>, place: &Place<'_>) -> Option<Cow<'v, [u8]>> {
     match (value, place.kind) {
         (ValueRef::Str { bytes, .. }, Kind::Whole) => Some(bytes.into()),
@@ -60,12 +60,12 @@ pub(super) fn shown<'v>(value: ValueRef<'v>, place: &Place<'_>) -> Option<Cow<'v
     }
 }
 
-/// The atom of a register that is shared if the key shows its kind.
+/// Returns the atom that is shared when the register belongs to the key's visible kind.
 pub(super) fn shared(register: &Register<'_>) -> Option<Dot> {
     register.winner().filter(|_| !register.has_counts()).map(|atom| atom.dot)
 }
 
-/// Gives the value with this dot other bytes.
+/// Replaces the bytes of the value atom identified by `dot`.
 pub(super) fn fill<'a>(register: &mut Register<'a>, dot: Dot, bytes: impl FnOnce() -> Cow<'a, [u8]>) {
     let found = register.values().find(|atom| atom.dot == dot).map(|atom| &atom.content);
     if let Some(&Content::Value { is_dump, expire_at, .. }) = found {
@@ -77,12 +77,12 @@ fn owned(register: Register<'_>) -> Register<'static> {
     register.into_atoms().map(Atom::into_owned).collect()
 }
 
-/// The name of a place in the hashes of the hidden layers.
+/// Returns the hash field under which the hidden layers store a place.
 fn field_of(place: &Place<'_>) -> Vec<u8> {
     [&[place.kind as u8], &*place.name].concat()
 }
 
-/// The place and the atoms in a field of a hidden hash.
+/// Decodes a field of a hidden hash into its place and atoms.
 pub(super) fn parse<'a>(field: &'a [u8], atoms: &'a [u8]) -> Option<(Place<'a>, Register<'a>)> {
     let (kind, name) = field.split_at_checked(1)?;
     Some((Place::new(Kind::decode(kind).ok()?, name), Register::decode(atoms).ok()?))
@@ -100,7 +100,7 @@ impl Header {
         }
     }
 
-    /// The kinds that have atoms. The key shows the first.
+    /// The kinds that have live atoms. The first is the visible kind.
     pub(super) fn kinds(&self) -> impl Iterator<Item = Kind> {
         Kind::VALUES.into_iter().filter(|kind| self.is_live(*kind))
     }
@@ -109,7 +109,7 @@ impl Header {
         self.elements != [0; 3]
     }
 
-    /// The header of a key whose only atom is in its entry.
+    /// Builds the header of a key whose only atom is stored inline in its entry.
     #[inline]
     fn of_entry(entry: &EntryRef<'_>) -> Option<Self> {
         let (bytes, is_dump, expire_at) = (Cow::default(), is_dump(entry.value), entry.expire_at);
@@ -142,18 +142,18 @@ impl Name<'_> {
         At { db: keyspace.stored(layer, self.db), now: 0 }
     }
 
-    /// The entry of the key in a layer, also if it has expired.
+    /// Returns the key's entry in a layer, even if it has expired.
     #[inline]
     pub(super) fn entry(self, keyspace: &Keyspace, layer: Layer) -> Option<EntryRef<'_>> {
         keyspace.stored_entry(keyspace.stored(layer, self.db), self.key)
     }
 
-    /// The hash of the key in a hidden layer.
+    /// Returns the hash value stored under the key in a hidden layer.
     pub(super) fn hash(self, keyspace: &Keyspace, layer: Layer) -> Option<&Hash> {
         if let ValueRef::Hash(hash) = self.entry(keyspace, layer)?.value { Some(hash) } else { None }
     }
 
-    /// The header without the records of removals, and whether it is stored in its layer.
+    /// Returns the header, excluding reset records, and whether it is stored in the header layer.
     #[inline]
     pub(super) fn header(self, keyspace: &Keyspace) -> (Header, bool) {
         if let Some(header) = self.entry(keyspace, Layer::Keys).as_ref().and_then(Header::of_entry) {
@@ -163,7 +163,8 @@ impl Name<'_> {
         (bytes.and_then(|bytes| Header::decode(bytes).ok()).unwrap_or_default(), bytes.is_some())
     }
 
-    /// Stores a header that has no records of removals. `was_stored` is what [`Name::header`] said.
+    /// Stores a header, which must not contain reset records. `was_stored` is the flag returned by
+    /// [`Name::header`].
     #[inline]
     pub(super) fn store_header(self, keyspace: &mut Keyspace, header: &Header, was_stored: bool) {
         let only_whole = header.expiry.atoms().is_empty() && !header.has_elements();
@@ -183,7 +184,7 @@ impl Name<'_> {
         keyspace.aside(true, |keyspace| keyspace.delete(at, self.key, true));
     }
 
-    /// Adds the atoms that a hidden layer has for a place. Returns whether there were any.
+    /// Loads the atoms of a place from a hidden layer into `to`. Returns whether there were any.
     #[inline]
     pub(super) fn load(
         self,
@@ -210,7 +211,7 @@ impl Name<'_> {
         register
     }
 
-    /// Replaces the atoms that a hidden layer has for a place.
+    /// Replaces the atoms of a place in a hidden layer.
     pub(super) fn store(
         self,
         keyspace: &mut Keyspace,
@@ -223,11 +224,11 @@ impl Name<'_> {
             [] => hash.remove(&field),
             _ => hash.set(&field, &atoms.encode()),
         };
-        // These layers have only hashes.
+        // Cannot fail, because these layers contain only hashes.
         let _ = keyspace.aside(true, |keyspace| keyspace.upsert(at, self.key, change));
     }
 
-    /// The places of a hidden layer whose atoms are `wanted`.
+    /// Returns the places in a hidden layer whose atoms satisfy `wanted`.
     pub(super) fn places(
         self,
         keyspace: &Keyspace,

@@ -1,5 +1,5 @@
-//! The short way of the most common write: a string replaces the only atom of its key, or none. It does what [`super::key`] would, with
-//! fewer look-ups and no copy of the value.
+//! Fast path for the most common write: setting a string on a key that has at most one atom. Equivalent to
+//! [`super::key`], but needs fewer lookups and does not copy the value.
 
 use kv_crdt::{Atom, Change, Content, Context, Delta, Dot, Place, StringWrite};
 
@@ -11,8 +11,8 @@ use crate::command::row::Merge;
 use crate::command::{Args, CommandResult, Ctx, DataHandler};
 use crate::keyspace::{At, Expire, Keyspace, Layer, Position};
 
-/// The dot and the position of a key that is a string and nothing else, or `Some(None)` if it has no atom. `None` for other keys, and if it
-/// has expired.
+/// Returns the dot and position of a key that consists of a single string atom, or `Some(None)` if the key
+/// has no atoms. Returns `None` for expired keys and all other keys.
 #[inline(always)]
 fn only_atom(keyspace: &Keyspace, name: Name<'_>, now: u64) -> Option<Option<(Dot, Position)>> {
     match keyspace.position(name.db, name.key) {
@@ -26,7 +26,7 @@ fn only_atom(keyspace: &Keyspace, name: Name<'_>, now: u64) -> Option<Option<(Do
 }
 
 impl Site {
-    /// Runs a command with [`Merge::Set`]. `None` if its key needs the long way.
+    /// Runs a [`Merge::Set`] command. Returns `None` if the key needs the slow path.
     #[inline]
     pub(super) fn set(
         &mut self,
@@ -68,7 +68,8 @@ impl Site {
         Some(outcome)
     }
 
-    /// The command has left no key. That removes its old atom, and what may have been evicted.
+    /// Called when the key does not exist after the command. Removes its old atom and any atoms that may have
+    /// been evicted.
     #[cold]
     fn remove_string(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, old: Option<Dot>) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
@@ -81,7 +82,7 @@ impl Site {
     }
 }
 
-/// Applies a delta if it is such a write, and returns whether it has.
+/// Applies a delta if it qualifies for the fast path. Returns whether it was applied.
 #[inline]
 pub(super) fn apply(keyspace: &mut Keyspace, name: Name<'_>, delta: &Delta<'_>, now: u64) -> bool {
     if let ([Change { place, removes, adds }], None, Some(span)) = (&*delta.changes, &delta.edit, &delta.span)

@@ -1,5 +1,5 @@
-//! Removes what is no longer needed: expired keys, and the records of removed increments. Each removal is a write like any other, so the
-//! sites stay equal whenever it happens.
+//! Background cleanup of expired keys and of reset records, which track removed increments. Each removal is
+//! replicated as an ordinary write, so the sites converge regardless of when it runs.
 
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::{Atom, Change, Kind, Place, Register};
@@ -13,7 +13,7 @@ use super::stored::Name;
 use crate::command::Ctx;
 use crate::keyspace::{ExpiryMode, ExpirySearch, Keyspace, Layer};
 
-/// Where the search in a layer goes on.
+/// The position at which the scan of a layer resumes.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     slot: Slot,
@@ -21,7 +21,8 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// The database, key and place of the `wanted` registers among about `budget` keys or elements of these slots. It stops at the end of a round.
+    /// Scans about `budget` keys or elements in `slots`, and returns the database, key and place of each
+    /// register that satisfies `wanted`. Stops early at the end of a full pass.
     fn find(
         &mut self,
         keyspace: &Keyspace,
@@ -61,7 +62,8 @@ impl Cursor {
 }
 
 impl Site {
-    /// Like [`Keyspace::expire_cycle`], for the keys of these slots that expired before this Unix time.
+    /// Like [`Keyspace::expire_cycle`], but limited to keys in `slots` that expired before the Unix time
+    /// `before_ms`.
     pub fn expire(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -80,7 +82,8 @@ impl Site {
         found
     }
 
-    /// Removes some [spent](kv_crdt::Register::spent_resets) records of removals, and returns how many.
+    /// Removes a batch of [spent](kv_crdt::Register::spent_resets) reset records and returns the number
+    /// removed.
     pub fn sweep_resets(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -100,8 +103,9 @@ impl Site {
             .sum()
     }
 
-    /// Removes some times to live that are all that is left of their keys, and returns how many. Each stays until all sites were heard
-    /// beyond it, for the parts of its key that are on their way. One whose key may have been evicted here is evicted, too.
+    /// Removes a batch of orphaned TTLs, whose keys have no other atoms, and returns the number removed. A
+    /// TTL is kept until the writes of all sites have been received up to its expiry time, because it must
+    /// apply to elements still in flight. If the key may have been evicted locally, the TTL is evicted too.
     pub fn sweep_expiries(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) -> usize {
         let (keyspace, heard, now) = (&*ctx.keyspace, self.heard_ms, ctx.now);
         let has_evicted =

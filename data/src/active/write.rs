@@ -1,4 +1,4 @@
-//! Turns what a client's command did into updates.
+//! Converts the effects of a client command into updates.
 
 use std::borrow::Cow;
 
@@ -17,19 +17,19 @@ use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpe
 use crate::keyspace::{ExpiryMode, Keyspace, Layer, ValueRef};
 use crate::rdb::dump::restore;
 
-/// A longer string that was changed in place does not travel whole.
+/// When a string longer than this is modified in place, the command is sent instead of the full value.
 const LONGEST_SENT: usize = 1024;
 
-/// The most elements in one update.
+/// Maximum number of elements per update.
 const MOST_ELEMENTS: usize = 1024;
 
-/// The words of some commands.
+/// A sequence of commands, each as a list of arguments.
 type Commands<'a> = Vec<Words<'a>>;
 
-/// What the places that a command names showed before it ran.
+/// The previous values of the places that a command refers to.
 type Before = Vec<Option<Vec<u8>>>;
 
-/// Makes the dots of one update.
+/// Generates the dots for one update.
 pub(super) struct Dots {
     clock: Clock,
     origin: Origin,
@@ -43,7 +43,8 @@ impl Dots {
         *self.last.insert(self.clock.next(self.origin, self.now))
     }
 
-    /// The change that writes a place, or without `content` removes it. `None` if there is nothing to remove.
+    /// Returns the change that writes `content` to a place, or removes the place if `content` is `None`.
+    /// Returns `None` if there is nothing to remove.
     #[inline]
     fn write<'a>(
         &mut self,
@@ -57,7 +58,7 @@ impl Dots {
         }
     }
 
-    /// Adds the removal of all elements to a delta, but for those of one kind.
+    /// Extends a delta to remove all elements except those of the `spared` kind.
     fn clear(&mut self, keyspace: &Keyspace, key: &Key<'_>, spared: Option<Kind>, delta: &mut Delta<'_>) {
         if !key.header.has_elements() {
             return;
@@ -73,14 +74,15 @@ impl Dots {
     }
 }
 
-/// Lets a delta remove the atoms of its key that this site has evicted.
+/// Extends a delta to remove any atoms of its key that this site has evicted.
 pub(super) fn clear_evicted(keyspace: &Keyspace, delta: &mut Delta<'_>) {
     if let Some(evicted) = evicted(keyspace, delta.slot) {
         delta.clear.get_or_insert_default().seen.join(evicted);
     }
 }
 
-/// Whether a request that has found no key would have removed or replaced any value of it. Only then may it end one that was evicted.
+/// Whether a request that found no key would have removed or replaced the key regardless of its value. Only
+/// such a request may remove an evicted value.
 pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
     match merge {
         Merge::Whole => true,
@@ -90,7 +92,7 @@ pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
     }
 }
 
-/// The error for a command that no active-active site runs.
+/// Builds the error for a command that is unavailable at all active-active sites.
 fn never(name: &[u8], why: &str) -> CommandError {
     let name = name.to_ascii_uppercase();
     CommandError::text(format!(
@@ -121,10 +123,10 @@ fn written<'a>(db: usize, (keys, details): (KeySpec, &Details), args: Args<'a>) 
 }
 
 impl Site {
-    /// Fails if this site does not run a command, whatever its keys hold.
+    /// Checks whether this site may run a command, regardless of the contents of its keys.
     ///
     /// # Errors
-    /// The error for the client.
+    /// The error reply for the client if the command is rejected.
     pub fn check(&self, details: &Details, args: Args<'_>) -> CommandResult {
         match details.merge {
             Some(Merge::Never(why)) => Err(never(args.at(0), why)),
@@ -133,7 +135,7 @@ impl Site {
         }
     }
 
-    /// Whether this site writes what does not merge.
+    /// Whether this site accepts non-mergeable writes.
     #[must_use]
     pub fn is_primary(&self) -> bool {
         self.primary.is_none() && !self.awaits_primary && !self.awaits_peers
@@ -142,7 +144,7 @@ impl Site {
     fn check_primary(&self) -> CommandResult {
         if self.awaits_primary {
             return Err(CommandError::text(
-                "TRYAGAIN The operator has not told this node the primary site yet",
+                "TRYAGAIN The operator has not yet told this node which site is the primary",
             ));
         }
         match &self.primary {
@@ -156,7 +158,7 @@ impl Site {
         }
     }
 
-    /// Fails if a request would write a type that this site does not write.
+    /// Fails if a request would write a value type that this site is not allowed to write.
     fn check_types(
         &self,
         ctx: &Ctx<'_>,
@@ -190,11 +192,12 @@ impl Site {
         if is_for_primary { self.check_primary() } else { Ok(()) }
     }
 
-    /// Runs a client's command, and adds its updates to [`Site::written`]. They replace what [`Effects`](crate::command::Effects) would
-    /// replicate, and the removal of expired keys. There may be some although the command has failed or has changed nothing.
+    /// Runs a client command and appends its updates to [`Site::written`]. The updates are replicated in
+    /// place of the command's [`Effects`](crate::command::Effects) and of expired-key deletions. A command
+    /// can produce updates even if it fails or changes nothing.
     ///
     /// # Errors
-    /// Those of the command, and if this site does not run it.
+    /// If the command fails or this site rejects it.
     pub fn write(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -212,8 +215,8 @@ impl Site {
         self.write_keys(ctx, (keys, details, merge), handler, args)
     }
 
-    /// The long way of [`Site::write`].
-    #[inline(never)] // its large frame would burden the short one
+    /// The slow path of [`Site::write`].
+    #[inline(never)] // keeps the large stack frame off the fast path
     fn write_keys(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -264,7 +267,7 @@ impl Site {
             let kind = name.entry(ctx.keyspace, Layer::Keys).map(|entry| kind_of(entry.value));
             match (merge, named.map(|named| named.how)) {
                 _ if kind.is_none() && key.kind.is_some() => self.replace(ctx, key, None),
-                // The other sites may have a key that this one has evicted.
+                // The key may have been evicted here but still exist at other sites.
                 _ if kind.is_none()
                     && outcome.is_ok()
                     && ends_any_value(merge, args)
@@ -313,8 +316,8 @@ impl Site {
         outcome
     }
 
-    /// Removes a key as expired. If that `is_early`, other sites may have added to it in time. Its time to live then stays, so that those
-    /// parts expire, too.
+    /// Removes an expired key. If `is_early`, other sites may have added elements before the expiry time. The
+    /// TTL is then kept, so that those elements expire too.
     pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
         let (at, mode) = (crate::keyspace::At { db: name.db, now: ctx.now }, ctx.keyspace.expiry_mode());
@@ -335,7 +338,7 @@ impl Site {
         }
     }
 
-    /// Writes one update, unless `build` leaves the delta empty, and applies it.
+    /// Emits and applies one update, unless `build` leaves the delta empty.
     #[inline]
     pub(super) fn emit<'x>(
         &mut self,
@@ -362,7 +365,8 @@ impl Site {
         }
     }
 
-    /// Replaces all atoms of a key by those of its value, if it has one. The commands of an `edit` stand for the bytes of that value.
+    /// Replaces all atoms of a key with atoms for its current value, if any. If `edit` is given, its commands
+    /// are sent instead of the value's bytes.
     pub(super) fn replace(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, edit: Option<Edit<'_>>) {
         let mut names: Vec<Box<[u8]>> = Vec::new();
         self.emit(ctx, key, |keyspace, key, dots, delta, _| {
@@ -395,7 +399,8 @@ impl Site {
         names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
     }
 
-    /// Removes what a client cannot see, and would not expect to show up later: hidden kinds, and what is left of a missing key.
+    /// Removes invisible state that a client would not expect to resurface later: hidden kinds, and the
+    /// leftover atoms of a missing key.
     fn tidy(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         if key.header.kinds().nth(1).is_some() {
             self.emit(ctx, key, |keyspace, key, dots, delta, _| dots.clear(keyspace, key, key.kind, delta));
@@ -407,7 +412,7 @@ impl Site {
         }
     }
 
-    /// Writes or removes elements, as the key has them now.
+    /// Emits a write or a removal for each named element, according to its current state.
     fn write_elements(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, mut names: Vec<&[u8]>) {
         names.sort_unstable();
         names.dedup();
@@ -436,7 +441,8 @@ impl Site {
         });
     }
 
-    /// Adds an increment. The place showed `before`, and the command was given `by`.
+    /// Emits an increment. `before` is the previous value at the place, and `by` is the command's increment
+    /// argument.
     fn increment(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -472,7 +478,7 @@ impl Site {
         });
     }
 
-    /// Replaces a value by the commands that changed it, unless it is short or new.
+    /// Emits the commands that changed a value instead of the value itself, unless the value is short or new.
     fn edit(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -500,7 +506,8 @@ impl Site {
     }
 }
 
-/// What a command did to one key, which has this value now. `None` if that takes other keys to say.
+/// Returns commands that reproduce a command's effect on one key, whose current value is `value`. Returns
+/// `None` if the effect cannot be expressed without other keys.
 fn part_for<'a>(key: &[u8], value: ValueRef<'_>, args: Args<'a>) -> Option<Commands<'a>> {
     let row = row::find(args.at(0))
         .filter(|row| matches!(row.details.merge, Some(Merge::Edit | Merge::Primary)))?;

@@ -1,44 +1,46 @@
-//! When or how often each entry was used, for the eviction policies that ask. An entry needs 24 bits for this, as in
-//! Redis.
+//! Tracks access recency or frequency for the LRU and LFU eviction policies. As in Redis, the access metadata
+//! takes 24 bits per entry.
 //!
-//! LRU policies store the second of the last use. LFU policies store the minute of the last decay (16 bits) and a
-//! logarithmic counter of uses (8 bits). Entries have these bits only while a policy asks for them.
+//! LRU policies store the last access time in seconds. LFU policies store the last decay time in minutes (16
+//! bits) and a logarithmic access counter (8 bits). Entries carry these bits only while the policy needs
+//! them.
 //!
 //! Source: <https://redis.io/docs/latest/develop/reference/eviction/>
 
-/// The counter of a new key, so that it is not evicted at once.
+/// Initial LFU counter, which keeps a new key from being evicted immediately.
 const LFU_INITIAL: u32 = 5;
 const LFU_MAX: u32 = 255;
 const CLOCK_MASK: u32 = 0x00ff_ffff;
 
-/// How a key was used, in the form that snapshots store.
+/// A key's access metadata, as stored in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// Seconds since the last use.
+    /// Seconds since the last access.
     Idle(u64),
-    /// How often the key was used, on a logarithmic scale to 255.
+    /// Access frequency, on a logarithmic scale from 0 to 255.
     Frequency(u8),
 }
 
-/// What the keyspace records about the use of keys.
+/// Which access metadata the keyspace records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tracking {
-    /// Nothing.
+    /// Accesses are not tracked.
     #[default]
     Off,
-    /// When a key was used last.
+    /// The last access time (LRU).
     Recency,
-    /// How often a key was used.
+    /// The access frequency (LFU).
     Frequency {
         /// `lfu-log-factor`: how slowly the counter grows.
         log_factor: u32,
-        /// `lfu-decay-time`: minutes in which the counter falls by one; 0: never.
+        /// `lfu-decay-time`: minutes per counter decrement, or 0 to disable decay.
         decay_minutes: u32,
     },
 }
 
 impl Tracking {
-    /// The record of a key that is written at `now` (Unix time in milliseconds). `before` is its record until now.
+    /// Returns a key's access metadata after a write at `now` (Unix milliseconds). `before` is the previous
+    /// metadata.
     pub(super) fn written(self, before: Option<u32>, now: u64, random: &mut fastrand::Rng) -> Option<u32> {
         match (self, before) {
             (Self::Frequency { .. }, None) => Some(minutes(now) << 8 | LFU_INITIAL),
@@ -46,7 +48,7 @@ impl Tracking {
         }
     }
 
-    /// The record of a key that is used at `now`.
+    /// Returns a key's access metadata after an access at `now`.
     pub(super) fn used(self, before: Option<u32>, now: u64, random: &mut fastrand::Rng) -> Option<u32> {
         match self {
             Self::Off => None,
@@ -61,7 +63,7 @@ impl Tracking {
         }
     }
 
-    /// The use of a key in the form of snapshots, or `None` if no use is recorded.
+    /// Converts access metadata to its snapshot form. Returns `None` if nothing is recorded.
     pub(super) fn usage(self, access: Option<u32>, now: u64) -> Option<Usage> {
         access?;
         match self {
@@ -71,7 +73,7 @@ impl Tracking {
         }
     }
 
-    /// The record of a key whose use is known from a snapshot.
+    /// Restores access metadata from its snapshot form.
     pub(super) fn restored(self, usage: Option<Usage>, now: u64) -> Option<u32> {
         match (self, usage?) {
             (Self::Recency, Usage::Idle(idle)) => {
@@ -85,7 +87,7 @@ impl Tracking {
         }
     }
 
-    /// How often a key was used, on a logarithmic scale to 255.
+    /// A key's access frequency, on a logarithmic scale from 0 to 255.
     pub(super) fn frequency(self, access: Option<u32>, now: u64) -> u32 {
         let Self::Frequency { decay_minutes, .. } = self else { return 0 };
         let Some(access) = access else { return LFU_INITIAL };
@@ -93,7 +95,8 @@ impl Tracking {
         (access & LFU_MAX).saturating_sub(elapsed.checked_div(decay_minutes).unwrap_or(0))
     }
 
-    /// How good a key is to evict: the seconds since its last use, or how rarely it is used.
+    /// A key's eviction score: its idle time in seconds, or its inverted access frequency. Higher scores are
+    /// evicted first.
     pub(super) fn idleness(self, access: Option<u32>, now: u64) -> u64 {
         match self {
             Self::Off => 0,
@@ -103,8 +106,8 @@ impl Tracking {
     }
 }
 
-/// Seconds since the last use of a key under [`Tracking::Recency`]. A key without a record counts as idle for the
-/// longest time.
+/// Seconds since a key was last accessed, under [`Tracking::Recency`]. A key without access metadata has the
+/// maximum idle time.
 pub(super) fn idle_seconds(access: Option<u32>, now: u64) -> u32 {
     access.map_or(CLOCK_MASK, |access| seconds(now).wrapping_sub(access) & CLOCK_MASK)
 }
@@ -160,7 +163,8 @@ mod tests {
             }
             after.push(LFU.frequency(access, NOW));
         }
-        // The table in Redis' documentation: 10 after 100 hits, 18 after 1000, 142 after 100,000, for a factor of 10.
+        // For a factor of 10, the Redis documentation lists 10 after 100 hits, 18 after 1000, and 142 after
+        // 100,000.
         assert!(
             (7..=14).contains(&after[0]) && (15..=24).contains(&after[1]) && (125..=160).contains(&after[2]),
             "{after:?}"

@@ -1,7 +1,8 @@
-//! What the keyspace of an active-active site has besides its keys. [`crate::active`] gives it its meaning.
+//! Additional keyspace state for an active-active site. [`crate::active`] defines its semantics.
 //!
-//! The atoms of a key are stored under the key's name in hidden databases, so snapshots, compaction and the count of memory cover them.
-//! A key with a single atom needs none of that: its dot is in its entry.
+//! A key's atoms are stored under the same key name in hidden databases, so that snapshots, defragmentation
+//! and memory accounting cover them. A key with a single atom needs no hidden entries, because its dot is
+//! stored inline.
 
 use std::collections::VecDeque;
 
@@ -11,23 +12,24 @@ use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
 use super::{Address, EntryRef, ExpiryMode, Keyspace, Place, address_of, prefetch};
 
-/// The most bytes of tombstones, whatever the memory. A snapshot writes them in one step.
+/// Hard limit on tombstone memory, in bytes. It is needed because a snapshot writes all tombstones in one
+/// step.
 const MOST_TOMBSTONES: usize = 16 * 1024 * 1024;
 
-/// From about so many tombstones the age of the oldest eighth is estimated.
+/// Approximate number of tombstones sampled to estimate the age of the oldest eighth.
 const SAMPLES: usize = 256;
 
-/// A set of databases. Each has as many as clients see.
+/// A set of databases. Every layer has one database per client-visible database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Layer {
-    /// What clients see.
+    /// The client-visible data.
     #[default]
     Keys,
-    /// A string for each key, with its atoms that belong to no element.
+    /// One string per key, holding its key-level atoms.
     Headers,
-    /// A hash for each key, with the atoms of each element.
+    /// One hash per key, holding the atoms of each element.
     Elements,
-    /// A hash for each key, with the records of removed increments.
+    /// One hash per key, holding the reset records for removed increments.
     Resets,
 }
 
@@ -35,10 +37,11 @@ impl Layer {
     pub(crate) const ALL: [Self; 4] = [Self::Keys, Self::Headers, Self::Elements, Self::Resets];
 }
 
-/// What a snapshot has of the slots besides their keys: what each knows, and the ranges of those that have caught up.
+/// The slot metadata in a snapshot: each slot's context and absent atoms, and the slot ranges that have
+/// caught up.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
 
-/// What the short way of a write reads of an entry.
+/// The entry fields that the write fast path reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StringEntry<'a> {
     pub(super) key: &'a [u8],
@@ -51,14 +54,15 @@ pub(crate) struct StringEntry<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position(Address, Place);
 
-/// The state of an active-active keyspace. It is dropped with the data, so that no context and no origin outlives its atoms.
+/// The state of an active-active keyspace. It is dropped with the data, so that contexts and the origin never
+/// outlive their atoms.
 #[derive(Debug, Default)]
 pub(crate) struct Active {
-    /// By slot. Those at the end that are empty are left out.
+    /// Indexed by slot. Trailing empty slots are omitted.
     slots: Vec<Known>,
-    /// What these take on the heap.
+    /// Heap memory owned by the elements of `slots`, in bytes.
     memory: usize,
-    /// How many tombstones they have, and the Unix time before which those were last forgotten.
+    /// The total number of tombstones, and the cutoff (Unix time) of the last tombstone expiry.
     tombstones: usize,
     forgotten_ms: u64,
     /// See [`kv_crdt::Update::CaughtUp`].
@@ -66,23 +70,23 @@ pub(crate) struct Active {
     pub(crate) clock: Clock,
     /// `None` until the first write.
     pub(crate) origin: Option<Origin>,
-    /// The latest last.
+    /// Ordered from oldest to newest.
     pub(crate) conflicts: VecDeque<Conflict>,
     pub(crate) conflicts_total: u64,
-    /// The keys that the search for expired ones has found.
+    /// Expired keys found by the expiry cycle.
     pub(crate) due: Vec<(usize, Box<[u8]>)>,
 }
 
-/// What a slot knows besides its atoms.
+/// Per-slot metadata.
 #[derive(Clone, Debug, Default)]
 struct Known {
     context: Context,
-    /// `None` until it has any.
+    /// Allocated on first use.
     absent: Option<Box<Absent>>,
 }
 
 impl Known {
-    /// About the bytes that it takes on the heap.
+    /// Approximate heap usage in bytes.
     #[inline]
     fn memory(&self) -> usize {
         let dots = |context: &Context| size_of_val(context.last_dots());
@@ -101,7 +105,7 @@ impl Known {
 }
 
 impl Active {
-    /// Loads what a write to a slot needs into the processor's caches.
+    /// Prefetches the slot metadata that a write needs into the CPU cache.
     pub(super) fn warm(&self, slot: Slot) {
         self.slots.get(usize::from(slot)).into_iter().for_each(prefetch::whole);
     }
@@ -116,13 +120,14 @@ impl Active {
         self.slots.get(usize::from(slot))?.absent.as_deref()
     }
 
-    /// The context of what a slot has evicted, unless that is nothing.
+    /// Returns the context of a slot's evicted atoms, or `None` if it has evicted nothing.
     #[inline]
     pub(crate) fn evicted(&self, slot: Slot) -> Option<&Context> {
         Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
     }
 
-    /// Appends the [`StoredSlots`] of those that were ever written, without a copy of all tombstones in between.
+    /// Serializes every slot that was ever written as [`StoredSlots`], without building an intermediate copy
+    /// of all tombstones.
     pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
         let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
         out.reserve(self.memory);
@@ -157,7 +162,8 @@ impl Active {
         }
     }
 
-    /// Adds the last dot of a write. A [removal](kv_crdt::Delta::is_removal) names its database and key.
+    /// Records the last dot of a write. For a [removal](kv_crdt::Delta::is_removal), `removed` holds the
+    /// database and key.
     #[inline]
     pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
         self.clock.observe(dot.time);
@@ -191,14 +197,16 @@ impl Active {
         self.tombstones * size_of::<Tombstone>()
     }
 
-    /// Forgets the tombstones from before a Unix time, unless that is the time of the last call.
+    /// Drops tombstones older than the Unix time `before_ms`. Does nothing if the cutoff is unchanged since
+    /// the last call.
     pub(crate) fn expire_tombstones(&mut self, before_ms: u64) {
         if std::mem::replace(&mut self.forgotten_ms, before_ms) != before_ms {
             self.forget(|dot| dot.unix_ms() < before_ms);
         }
     }
 
-    /// If the tombstones take more than so many bytes, forgets the oldest of all slots, down to about 7/8 of that.
+    /// If tombstones use more than `most_bytes`, drops the oldest across all slots until they use about 7/8
+    /// of the limit.
     pub(crate) fn limit_tombstones(&mut self, most_bytes: usize) {
         let most = most_bytes / size_of::<Tombstone>();
         while self.tombstones > most {
@@ -219,7 +227,8 @@ impl Active {
         }
     }
 
-    /// Replaces a context. A slot may come back from another shard without writes of this node, which then needs a new origin.
+    /// Replaces a slot's context. If a slot returns from another shard without some of this node's writes,
+    /// the node must pick a new origin.
     pub(crate) fn set_context(&mut self, slot: Slot, new: Context) {
         let written = |origin| self.context(slot).map_or(0, |old| old.time_of(origin));
         self.origin = self.origin.filter(|origin| new.time_of(*origin) >= written(*origin));
@@ -240,7 +249,8 @@ impl Keyspace {
         self.active.is_some()
     }
 
-    /// Makes this the keyspace of an active-active site. It should be empty: no other site would get its keys.
+    /// Enables active-active mode. The keyspace should be empty, because existing keys would not be
+    /// replicated to other sites.
     #[cold]
     pub fn activate(&mut self) {
         if self.active.is_none() {
@@ -249,7 +259,7 @@ impl Keyspace {
         }
     }
 
-    /// How many databases a snapshot has. Those after [`Keyspace::databases`] are hidden.
+    /// The number of databases in a snapshot. Databases beyond [`Keyspace::databases`] are hidden.
     #[must_use]
     pub fn stored_databases(&self) -> usize {
         self.dbs.len()
@@ -260,7 +270,7 @@ impl Keyspace {
         self.active.as_deref()
     }
 
-    /// Activates the keyspace if need be: a replica learns of it from its stream.
+    /// Enables active-active mode on demand, because a replica learns the mode from its replication stream.
     #[inline]
     pub(crate) fn active_mut(&mut self) -> &mut Active {
         if self.active.is_none() {
@@ -269,25 +279,25 @@ impl Keyspace {
         self.active.get_or_insert_default()
     }
 
-    /// The number under which a database is stored in a layer.
+    /// Returns the storage index of database `db` in a layer.
     #[inline]
     pub(crate) fn stored(&self, layer: Layer, db: usize) -> usize {
         layer as usize * self.databases + db
     }
 
-    /// Bytes of a layer.
+    /// Memory used by a layer, in bytes.
     pub(crate) fn layer_memory(&self, layer: Layer) -> usize {
         (0..self.databases).filter_map(|db| self.db(self.stored(layer, db))).map(|db| db.memory()).sum()
     }
 
-    /// The entry of a key, also if it has expired.
+    /// Returns a key's entry, even if it has expired.
     #[inline]
     pub(crate) fn stored_entry(&self, db: usize, key: &[u8]) -> Option<EntryRef<'_>> {
         self.db(db).filter(|db| db.len() > 0)?;
         self.locate(db, key).map(|(.., entry)| entry)
     }
 
-    /// Gives the entry of a key a dot, or takes it away.
+    /// Sets or clears the dot in a key's entry.
     pub(crate) fn set_dot(&mut self, db: usize, key: &[u8], dot: Option<Dot>) {
         if let Some((address, place, entry)) = self.locate(db, key)
             && entry.dot() != dot
@@ -297,7 +307,7 @@ impl Keyspace {
         }
     }
 
-    /// Where the entry of a key is, also if it has expired.
+    /// Returns the position of a key's entry, even if it has expired.
     #[inline(always)]
     pub(crate) fn position(&self, db: usize, key: &[u8]) -> Option<Position> {
         let (noted, db) = (self.memo.recall(db, key), self.db(db)?);
@@ -305,14 +315,14 @@ impl Keyspace {
         Some(Position(address, db.place(address, key)?.0))
     }
 
-    /// The entry that is at a position now, if it is a string.
+    /// Returns the entry currently at a position, if it is a string.
     #[inline(always)]
     pub(crate) fn string_at(&self, db: usize, Position(address, place): Position) -> Option<StringEntry<'_>> {
         self.db(db)?.slot(address.slot)?.pages().get(place.page)?.string_entry(place.index)
     }
 
-    /// Gives the string of a key the dot that `make` returns for it and its slot. Returns false if there is none. One that is still at
-    /// its `former` position needs no search.
+    /// Sets the dot of a string entry to the result of `make`. Returns false if the key holds no string.
+    /// Skips the lookup if the entry is still at its `former` position.
     #[inline]
     pub(crate) fn stamp(
         &mut self,
@@ -341,7 +351,8 @@ impl Keyspace {
         found.is_some()
     }
 
-    /// Makes changes that count as no look-up, and for which expired keys exist. With `is_hidden` no watcher hears of them.
+    /// Runs `change` without counting lookups, and treats expired keys as live. If `is_hidden`, watchers are
+    /// not notified.
     pub(crate) fn aside<R>(&mut self, is_hidden: bool, change: impl FnOnce(&mut Self) -> R) -> R {
         let (lookups, touched) = (self.lookups, self.touched().len());
         let expiry = std::mem::replace(&mut self.expiry, ExpiryMode::Ignore);
@@ -353,7 +364,7 @@ impl Keyspace {
         result
     }
 
-    /// Whether the keys of a slot are arriving from another shard.
+    /// Whether a slot is being imported from another shard.
     pub(crate) fn is_arriving(&self, slot: Slot) -> bool {
         self.is_staged(slot)
     }

@@ -1,8 +1,8 @@
-//! The names of all keys that have changed, for clients that cache values.
+//! Tracks the names of changed keys for client-side caching.
 
 use super::Keyspace;
 
-/// With more keys than this in the list, all keys count as changed.
+/// Maximum number of tracked keys. Beyond this limit, all keys are treated as changed.
 const MOST: usize = 1 << 20;
 
 /// What has changed since [`Keyspace::take_changes`] was last called.
@@ -10,7 +10,8 @@ const MOST: usize = 1 << 20;
 pub struct Changes {
     /// The keys that were written, removed, expired or evicted, in any database. A key may occur more than once.
     pub keys: Vec<Box<[u8]>>,
-    /// Any key may have changed, because a database was emptied, swapped or replaced. `keys` is empty then.
+    /// Whether any key may have changed, because a database was flushed, swapped or replaced. If set, `keys`
+    /// is empty.
     pub all: bool,
 }
 
@@ -29,14 +30,14 @@ impl Changes {
 }
 
 impl Keyspace {
-    /// Begins or ends the list of changes.
+    /// Enables or disables change tracking.
     pub fn list_changes(&mut self, lists: bool) {
         if lists != self.watches.changes.is_some() {
             self.watches.changes = lists.then(Changes::default);
         }
     }
 
-    /// The changes since the last call, or `None` if they are not listed.
+    /// Returns the changes since the last call, or `None` if change tracking is disabled.
     pub fn take_changes(&mut self) -> Option<Changes> {
         self.watches.changes.as_mut().map(std::mem::take)
     }

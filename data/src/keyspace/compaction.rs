@@ -1,7 +1,9 @@
-//! Compaction: a pass over all data, in slices, that cuts removed entries out of pages, and copies the blocks that the allocator wants
-//! elsewhere. The data stays the same, so no observer is told.
+//! Defragmentation, called *compaction* in identifiers. An incremental pass over all data reclaims the space
+//! of removed entries in pages and reallocates the blocks that the allocator selects. The data itself is
+//! unchanged, so observers are not notified.
 //!
-//! The data may change between slices. A pass may then miss a block or visit it twice, which does no harm.
+//! A pass runs in time slices, and the data may change between them. The pass may then miss a block or visit
+//! it twice, which is harmless.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -14,13 +16,13 @@ use super::Keyspace;
 use super::deadlines::Position;
 use super::value::stream::StreamId;
 
-/// The progress of a pass.
+/// The progress of a defragmentation pass.
 #[derive(Debug, Default)]
 pub struct Compaction {
     db: usize,
     slot: Slot,
     at: Cursor,
-    /// In the index of the hashes whose fields expire.
+    /// Position in the index of hashes with expiring fields.
     hashes: Position,
     moved: u64,
     gained: u64,
@@ -33,7 +35,7 @@ impl Compaction {
         self.moved
     }
 
-    /// The bytes that were moved or cut off.
+    /// The number of bytes moved or trimmed.
     #[must_use]
     pub fn gained(&self) -> u64 {
         self.gained
@@ -48,7 +50,7 @@ pub(super) struct Cursor {
     pub(super) within: Within,
 }
 
-/// A position in a value. Each type uses what it needs.
+/// A position within a value. Each value type uses only the fields that it needs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Within {
     pub(super) part: usize,
@@ -57,31 +59,32 @@ pub(super) struct Within {
     pub(super) deadline: Position,
 }
 
-/// `Break` when the slice is used up.
+/// `Break` when the budget of the current slice is exhausted.
 pub(super) type Progress = ControlFlow<()>;
 
-/// Moves the blocks that should move, and counts the work of a slice. Sizes and capacities stay as they are.
+/// Reallocates the selected blocks and tracks the work budget of a slice. Lengths and capacities are
+/// preserved.
 pub(super) struct Mover<'a> {
     moves: &'a dyn Fn(usize) -> bool,
-    /// The bytes that may still be visited.
+    /// Remaining budget, in bytes visited.
     left: usize,
     moved: u64,
     gained: u64,
 }
 
 impl Mover<'_> {
-    /// Ends the slice if it is used up.
+    /// Returns `Break` if the budget is exhausted.
     pub(super) fn go_on(&self) -> Progress {
         if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// Counts a visit that has moved nothing.
+    /// Charges the budget for a visit that moved nothing.
     pub(super) fn pass(&mut self, bytes: usize) -> Progress {
         self.left = self.left.saturating_sub(bytes);
         self.go_on()
     }
 
-    /// Visits the items from `*at` on, and leaves there the next one.
+    /// Visits the items starting at index `*at`, and advances `*at` to the first unvisited item.
     pub(super) fn each<T>(
         &mut self,
         at: &mut usize,
@@ -106,20 +109,20 @@ impl Mover<'_> {
         moves
     }
 
-    /// Counts a block that the caller has made smaller.
+    /// Records that the caller has shrunk a block.
     pub(super) fn shrank(&mut self, from: usize, to: usize) {
         self.left = self.left.saturating_sub(from);
         self.gained += from.saturating_sub(to) as u64;
     }
 
-    #[expect(clippy::replace_box, reason = "a new block is the purpose")]
+    #[expect(clippy::replace_box, reason = "reallocating is the intent")]
     pub(super) fn boxed<T: Default>(&mut self, block: &mut Box<T>) {
         if self.takes(&raw const **block, size_of::<T>()) {
             *block = Box::new(std::mem::take(&mut **block));
         }
     }
 
-    /// A block that a snapshot shares stays where it is. Returns the content unless it is shared.
+    /// Moves the block unless it is shared with a snapshot. Returns its contents, or `None` if it is shared.
     pub(super) fn shared<'b, T>(&mut self, block: &'b mut Arc<T>, unused: fn() -> T) -> Option<&'b mut T> {
         let content = Arc::get_mut(block)?;
         if self.takes(&raw const *content, size_of::<T>()) {
@@ -158,8 +161,9 @@ impl Mover<'_> {
         }
     }
 
-    /// Whether the caller must copy a B-tree of the standard library, whose blocks can only move together. `inside` has an address in
-    /// each of its `len` entries. A large tree stays where it is, since it cannot be copied in slices.
+    /// Whether the caller must rebuild a standard library B-tree, whose nodes cannot be moved individually.
+    /// `inside` yields an address in each of its `len` entries. Large trees are skipped, because they cannot
+    /// be copied incrementally.
     pub(super) fn takes_tree(&mut self, len: usize, mut inside: impl Iterator<Item = usize>) -> bool {
         const LARGE: usize = 4096;
         const ENTRY: usize = 64;
@@ -177,8 +181,8 @@ pub(super) fn address<T: ?Sized>(value: &T) -> usize {
 }
 
 impl Keyspace {
-    /// Continues a pass for about `bytes` bytes of data. `moves` says whether the block with an address in it should be copied.
-    /// Returns whether the pass has ended.
+    /// Advances a defragmentation pass by about `bytes` bytes of data. `moves` decides whether the block
+    /// containing a given address should be reallocated. Returns whether the pass is complete.
     pub fn compact(&mut self, pass: &mut Compaction, bytes: usize, moves: &dyn Fn(usize) -> bool) -> bool {
         let mut mover = Mover { moves, left: bytes, moved: 0, gained: 0 };
         let progress = self.dbs.iter_mut().skip(pass.db).try_for_each(|db| {

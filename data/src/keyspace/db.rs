@@ -16,14 +16,14 @@ use super::tier::Accounts;
 use super::value::{Kind, Str, Value, ValueRef};
 use super::{WriteObserver, prefetch};
 
-/// The slot and the hash of a key, which may not exist.
+/// The slot and hash of a key. The key need not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) slot: Slot,
     hash: KeyHash,
 }
 
-/// The observer that must see a page before it changes, and what it needs to know.
+/// The observer to notify before a page changes, with the context for the notification.
 pub(super) struct Seen<'a> {
     /// Number of this database.
     pub(super) db: usize,
@@ -33,13 +33,13 @@ pub(super) struct Seen<'a> {
 }
 
 impl Seen<'_> {
-    /// The same observer, for one more change.
+    /// Reborrows the observer for another change.
     pub(super) fn again(&mut self) -> Seen<'_> {
         Seen { db: self.db, version: self.version, observer: self.observer.as_deref_mut() }
     }
 }
 
-/// Tables of neighbouring slots. They are created with the first key of one of them.
+/// The tables of adjacent slots. They are allocated together when the first key is added to any of them.
 type Group = [SlotTable; GROUP];
 const GROUP: usize = 64;
 
@@ -48,14 +48,14 @@ const GROUP: usize = 64;
 pub(super) struct Db {
     groups: Box<[Option<Box<Group>>]>,
     hasher: RandomState,
-    /// `None` without key groups.
+    /// `None` if there are no key groups.
     pub(super) placement: Option<Box<Placement>>,
     occupied: SlotBitmap,
     /// Slots with keys that can expire.
     pub(super) expiring: SlotBitmap,
-    /// The keys of hashes whose fields expire, each with the time of its first one.
+    /// The keys of hashes with expiring fields, each with its earliest field expiry time.
     pub(super) hashes: Deadlines,
-    /// `None` until a value goes to the disk.
+    /// `None` until the first value is spilled to disk.
     pub(super) accounts: Option<Box<Accounts>>,
     len: usize,
     expiring_len: usize,
@@ -63,7 +63,7 @@ pub(super) struct Db {
 }
 
 impl Db {
-    /// An empty database with these key groups.
+    /// Creates an empty database with the given key groups.
     #[cold]
     pub(super) fn new(key_groups: &KeyGroups) -> Box<Self> {
         Box::new(Self {
@@ -88,7 +88,7 @@ impl Db {
         self.expiring_len
     }
 
-    /// Bytes that keys and values take.
+    /// Memory used by keys and values, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.memory + self.hashes.memory()
     }
@@ -115,7 +115,7 @@ impl Db {
         Address { slot, hash: KeyHash::of(&self.hasher, key) }
     }
 
-    /// Begins to load the table of a slot into the processor's caches.
+    /// Prefetches a slot's table into the CPU cache.
     #[inline]
     pub(super) fn warm_slot(&self, slot: Slot) {
         if let Some(table) = self.slot(slot) {
@@ -123,7 +123,7 @@ impl Db {
         }
     }
 
-    /// The pages among which a key is or would be, and its hash.
+    /// Returns the pages of a key's slot, and the key's hash.
     #[inline]
     pub(super) fn pages(&self, address: Address) -> Option<(&Pages, KeyHash)> {
         Some((self.slot(address.slot)?.entries(), address.hash))
@@ -136,7 +136,7 @@ impl Db {
         Some((place, table.entry(place)?))
     }
 
-    /// The place of a key, and when the key expires (0: never).
+    /// Returns a key's location and its expiry time (0 if it has no TTL).
     #[inline]
     pub(super) fn place(&self, address: Address, key: &[u8]) -> Option<(Place, u64)> {
         self.slot(address.slot)?.entries().find_expiring(address.hash, key)
@@ -168,7 +168,7 @@ impl Db {
         Some(result)
     }
 
-    /// Changes the object at a place.
+    /// Modifies the object at `place`.
     pub(super) fn change_object<R>(
         &mut self,
         seen: Seen<'_>,
@@ -192,7 +192,7 @@ impl Db {
         Some(result)
     }
 
-    /// Sets the value of a key. `found` is the key's place if it exists. Returns the value that was replaced.
+    /// Sets the value of a key. `found` is the key's location if it exists. Returns the previous value.
     pub(super) fn insert(
         &mut self,
         seen: Seen<'_>,
@@ -224,7 +224,7 @@ impl Db {
         self.change(seen, slot, |table, watch| table.reserve(watch, keys));
     }
 
-    /// Adds keys with their strings for as long as [`Page::fill`] takes them. Returns how many.
+    /// Inserts string entries until [`Page::fill`] rejects one. Returns the number inserted.
     pub(super) fn fill<'k>(
         &mut self,
         seen: Seen<'_>,
@@ -237,7 +237,7 @@ impl Db {
         self.change(seen, slot, fill).unwrap_or(0)
     }
 
-    /// A page that the observer has seen, for a change that alters no total.
+    /// Notifies the observer and returns the page, for a change that does not affect the database totals.
     #[inline]
     fn seen_page(&mut self, seen: Seen<'_>, slot: Slot, place: Place) -> Option<&mut Page> {
         let Seen { db, version, observer } = seen;
@@ -247,8 +247,8 @@ impl Db {
         Some(page)
     }
 
-    /// Gives a long string new bytes in the block that it has. Returns false, and changes nothing, if the entry is no such
-    /// string, or if more than its bytes would change.
+    /// Overwrites a long string in its existing allocation. Returns false and changes nothing if the entry is
+    /// not a long string, or if anything other than its bytes would change.
     pub(super) fn refill(
         &mut self,
         seen: Seen<'_>,
@@ -267,7 +267,7 @@ impl Db {
                 == Some(Some(true))
     }
 
-    /// Like [`Db::refill`], for a string within its page.
+    /// Like [`Db::refill`], for a string stored inline in its page.
     #[inline]
     pub(super) fn refill_page(
         &mut self,
@@ -297,7 +297,8 @@ impl Db {
         self.change(seen, address.slot, |table, watch| table.remove(watch, place))?
     }
 
-    /// Called before the value at a place goes. Its fields need not expire any more, and its record is garbage.
+    /// Called before the value at `place` is removed. Cancels its field expiry and marks its disk record as
+    /// garbage.
     #[inline]
     fn before_removal(&mut self, address: Address, place: Place) {
         if self.hashes.len() > 0
@@ -316,7 +317,7 @@ impl Db {
         }
     }
 
-    /// Changes how a page holds its data, and updates the totals. No observer is told.
+    /// Changes a page's representation and updates the totals, without notifying the observer.
     pub(super) fn change_page<R>(
         &mut self,
         slot: Slot,
@@ -327,7 +328,7 @@ impl Db {
         self.change(unseen, slot, |table, _| table.change_unseen(page, change))?
     }
 
-    /// Sets when `key` expires, and returns when it expired before.
+    /// Sets the expiry time of `key` and returns the previous one.
     pub(super) fn set_expire(
         &mut self,
         seen: Seen<'_>,
@@ -363,7 +364,7 @@ impl Db {
         self.change(seen, address.slot, |table, watch| table.set_dot(watch, place, key, dot));
     }
 
-    /// Sets the record of use of an entry.
+    /// Sets an entry's access metadata.
     pub(super) fn set_access(&mut self, address: Address, place: Place, access: u32) {
         let Some(table) = self.slot_mut(address.slot) else { return };
         let before = table.memory();
@@ -372,7 +373,8 @@ impl Db {
         self.memory = (self.memory + after).saturating_sub(before);
     }
 
-    /// A random entry; with `volatile` one that expires. Each slot is equally likely, however many entries it has.
+    /// Returns a random entry, restricted to entries with a TTL if `volatile`. Each slot is equally likely,
+    /// regardless of its size.
     pub(super) fn sample(
         &self,
         random: &mut fastrand::Rng,
@@ -386,13 +388,14 @@ impl Db {
         let mut drawn = (0..ATTEMPTS).map(|_| random.u16(..SLOT_COUNT));
         let slot = drawn.find(|slot| slots.contains(*slot) && may_go(slot)).or_else(|| {
             let all = || std::iter::successors(slots.next(0), |slot| slots.next(slot + 1)).filter(may_go);
-            // A caller that cannot evict every key must not get the first of few slots each time.
+            // If some keys are not evictable, always picking the first of a few occupied slots could stall
+            // eviction.
             all().nth(if is_even { random.usize(..all().count().max(1)) } else { 0 })
         })?;
         self.slot(slot)?.sample(random, |entry| !volatile || entry.expire_at != 0)
     }
 
-    /// The entry with this index, or `None` if `index` is not below the number of entries.
+    /// Returns the entry at `index`, or `None` if the index is out of range.
     pub(super) fn nth(&self, mut index: usize) -> Option<EntryRef<'_>> {
         for slot in self.occupied() {
             let table = self.slot(slot)?;
@@ -404,7 +407,7 @@ impl Db {
         None
     }
 
-    /// Continues to compact a slot.
+    /// Resumes defragmenting a slot.
     pub(super) fn compact(&mut self, slot: Slot, at: &mut Cursor, mover: &mut Mover<'_>) -> Progress {
         let unseen = Seen { db: 0, version: 0, observer: None };
         self.change(unseen, slot, |table, _| table.compact(at, mover)).unwrap_or(Progress::Continue(()))

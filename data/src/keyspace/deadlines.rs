@@ -1,4 +1,5 @@
-//! Names in the order of the times at which they are due: the fields of a hash, and the keys of such hashes.
+//! An index of names ordered by expiry time. Used for hash fields, and for the keys of hashes with expiring
+//! fields.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -8,13 +9,13 @@ use smallvec::SmallVec;
 use super::compaction::{Mover, Progress, address};
 use super::value::Name;
 
-/// The memory of an entry, besides the bytes of its name.
+/// Memory overhead per entry, excluding the name.
 const OVERHEAD: usize = 48;
 
-/// The memory of the first block of the tree, which has room for 11 entries.
+/// Size of the first B-tree node, which holds up to 11 entries.
 const LEAF: usize = 280;
 
-/// How far a compaction has come.
+/// The progress of a defragmentation pass.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Position {
     #[default]
@@ -23,7 +24,7 @@ pub(super) enum Position {
     End,
 }
 
-/// Names with times in Unix milliseconds. The time 0 means never, and is not stored.
+/// Names with expiry times in Unix milliseconds. A time of 0 means no expiry and is not stored.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deadlines {
     entries: BTreeSet<(u64, Name)>,
@@ -37,12 +38,12 @@ impl Deadlines {
         self.entries.len()
     }
 
-    /// Bytes that the entries take.
+    /// Memory used by the entries, in bytes.
     pub(super) fn memory(&self) -> usize {
         if self.entries.is_empty() { 0 } else { self.memory + LEAF.saturating_sub(self.len() * OVERHEAD) }
     }
 
-    /// Changes the time of a name.
+    /// Changes the expiry time of a name.
     #[inline]
     pub(super) fn change(&mut self, name: &[u8], before: u64, after: u64) {
         if before != after {
@@ -61,22 +62,23 @@ impl Deadlines {
         }
     }
 
-    /// The earliest time; 0 if there is none.
+    /// The earliest expiry time, or 0 if the index is empty.
     pub(super) fn first(&self) -> u64 {
         self.entries.first().map_or(0, |(time, _)| *time)
     }
 
-    /// All times and names, the earliest first.
+    /// Iterates over all expiry times and names, earliest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.entries.iter().map(|(time, name)| (*time, name.bytes()))
     }
 
-    /// The names whose time is before `now`, the earliest first.
+    /// Iterates over the names that expired before `now`, earliest first.
     pub(super) fn due(&self, now: u64) -> impl Iterator<Item = &[u8]> {
         self.iter().take_while(move |(time, _)| *time < now).map(|(_, name)| name)
     }
 
-    /// Continues to compact. The blocks of a B-tree cannot be moved, so the entries in them are removed and added again.
+    /// Resumes defragmentation. B-tree nodes cannot be moved directly, so their entries are removed and
+    /// reinserted.
     pub(super) fn compact(&mut self, at: &mut Position, mover: &mut Mover<'_>) -> Progress {
         const BATCH: usize = 256;
         loop {

@@ -1,4 +1,4 @@
-//! Changing values in place.
+//! In-place modification of values.
 
 use super::entry::{self, Meta};
 use super::value::{Kind, Str};
@@ -19,8 +19,8 @@ impl Keyspace {
         self.place(at, key).map(|found| self.change(at, key, found, true, change)).transpose()
     }
 
-    /// Like [`Keyspace::modify`], for changes that a reader of the value cannot see. Clients that watch the key or wait
-    /// for it are not told.
+    /// Like [`Keyspace::modify`], for changes that are invisible to readers. Clients that watch the key or
+    /// are blocked on it are not notified.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -78,8 +78,8 @@ impl Keyspace {
         result.ok_or(WrongType)
     }
 
-    /// Changes the value of `key`, beginning with an empty value if the key does not exist. A collection that is empty
-    /// afterwards is removed.
+    /// Modifies the value of `key`, starting from an empty value if the key does not exist. Removes the key
+    /// if the collection ends up empty.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -103,8 +103,8 @@ impl Keyspace {
         self.change(at, key, found, true, change)
     }
 
-    /// Overwrites the string that `key` holds from `offset` on, like [`Str::overwrite`] in [`Keyspace::update_str`]. A short
-    /// string is not copied for that.
+    /// Overwrites the string at `key`, starting at `offset`. Equivalent to calling [`Str::overwrite`] in
+    /// [`Keyspace::update_str`], but avoids copying short strings.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -120,8 +120,8 @@ impl Keyspace {
         self.update_str(at, key, |text| text.overwrite(offset, bytes))
     }
 
-    /// Changes the string that `key` holds, beginning with an empty one if the key does not exist. The time to live
-    /// stays.
+    /// Modifies the string at `key`, starting from an empty string if the key does not exist. Preserves the
+    /// TTL.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -140,7 +140,8 @@ impl Keyspace {
         let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place)).ok_or(WrongType)?;
         let (expire_at, access) = (entry.expire_at, entry.access);
         let ValueRef::Str { bytes, edited } = entry.value else { return Err(WrongType) };
-        // A long string is changed where it is, beside the page. It stays there even if it becomes short.
+        // A long string is stored out of line and modified in place. It stays out of line even if it becomes
+        // short.
         let mut text =
             if bytes.len() > entry::STRING_MAX { Str::default() } else { Str::with_history(bytes, edited) };
         self.watches.touch(at.db, key, Change::Written);

@@ -1,4 +1,4 @@
-//! How the bytes of an entry are laid out in a page, and what a reader sees of the entry.
+//! The byte layout of an entry in a page, and the borrowed view that readers get.
 //!
 //! ```text
 //! flags | key length | value length | expiry    | access | key | value        a string
@@ -7,7 +7,7 @@
 //! 1       1 or 2       1 or 2         0, 5 or 8   0 or 3
 //! ```
 //!
-//! At an active-active site a dot may follow the lengths. They are then wide, so other entries pay nothing for that.
+//! At an active-active site, a dot may follow the lengths. It is flagged in a two-byte key length, so other entries have no overhead.
 
 use kv_crdt::Dot;
 
@@ -15,49 +15,50 @@ use super::access::{Tracking, Usage};
 use super::tier::Stub;
 use super::value::{Value, ValueRef};
 
-/// Longer keys are stored beside the page.
+/// Maximum length of an inline key. Longer keys are stored out of line.
 pub(super) const KEY_MAX: usize = 512;
-/// Longer strings are stored beside the page.
+/// Maximum length of an inline string. Longer strings are stored out of line.
 pub(crate) const STRING_MAX: usize = 512;
 
 /// Flag: the lengths take two bytes each.
 const WIDE: u8 = 1;
-/// Flag: the value is an object beside the page. The value length is then the index of that object.
+/// Flag: the value is an out-of-line object, and the value length field holds the object's index.
 const OBJECT: u8 = 1 << 1;
-/// Flag: the key is in that object, too.
+/// Flag: the key is also stored in the out-of-line object.
 const KEY_OBJECT: u8 = 1 << 2;
-/// Flag: the string was changed in place, which `OBJECT ENCODING` shows.
+/// Flag: the string was modified in place, which affects `OBJECT ENCODING`.
 const EDITED: u8 = 1 << 3;
-/// Flag: the entry expires, and the time takes 5 bytes.
+/// Flag: the entry has a 5-byte expiry time.
 const EXPIRES: u8 = 1 << 4;
-/// Flag: the entry expires, and the time takes 8 bytes.
+/// Flag: the entry has an 8-byte expiry time.
 const EXPIRES_WIDE: u8 = 1 << 5;
 
-/// Flag: 3 bytes say how the entry was used.
+/// Flag: the entry has 3 bytes of access metadata.
 const ACCESSED: u8 = 1 << 6;
-/// Flag: the value is on disk, and its place is taken by a [`Stub`].
+/// Flag: the value is on disk, and the entry holds a [`Stub`] instead.
 const COLD: u8 = 1 << 7;
 
 /// Flag in a wide key length: a dot follows the lengths.
 const DOTTED: u16 = 1 << 15;
 
-/// Where the dot is in an entry.
+/// Byte offset of the dot within an entry.
 pub(super) const DOT_AT: usize = 5;
 
-/// Times are counted from 2020-09-13 (here in Unix milliseconds), so that those of the next decades fit into 5 bytes.
+/// Expiry times are stored relative to 2020-09-13 (in Unix milliseconds), so that times in the next few
+/// decades fit in 5 bytes.
 const EXPIRY_BASE: u64 = 1_600_000_000_000;
 
-/// The properties of an entry apart from its key and value.
+/// Entry metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Meta {
-    /// When it expires, in Unix milliseconds; 0: never.
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub(super) expire_at: u64,
-    /// How the entry was used: 24 bits, see [`super::access`]. `None` if no policy asks for that.
+    /// The 24-bit access metadata (see [`super::access`]), or `None` if the eviction policy does not need it.
     pub(super) access: Option<u32>,
 }
 
 impl Meta {
-    /// For an entry whose use is not recorded.
+    /// Creates metadata with an expiry time and no access tracking.
     pub(super) fn expiring(expire_at: u64) -> Self {
         Self { expire_at, access: None }
     }
@@ -68,25 +69,25 @@ impl Meta {
 pub struct EntryRef<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value, unless the entry [is cold](EntryRef::is_cold).
+    /// The value. Not meaningful if the entry [is cold](EntryRef::is_cold).
     pub value: ValueRef<'a>,
-    /// When it expires, in Unix milliseconds; 0: never.
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub expire_at: u64,
-    /// How the entry was used, if that is recorded.
+    /// Access metadata, if tracked.
     pub(super) access: Option<u32>,
-    /// The bytes of the stub, if the value is only on disk.
+    /// The encoded stub, if the value is only on disk.
     pub(super) cold: Option<&'a [u8]>,
-    /// The bytes of the dot, if the entry has one.
+    /// The encoded dot, if the entry has one.
     pub(super) dot: Option<&'a [u8; Dot::BYTES]>,
 }
 
 impl<'a> EntryRef<'a> {
-    /// An entry that has its value.
+    /// Creates an entry whose value is in memory.
     pub(crate) fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
         Self { key, value, expire_at, access, cold: None, dot: None }
     }
 
-    /// This entry with the value that was read for it.
+    /// Returns this entry with a value that was read from disk.
     pub(super) fn with_value(&self, value: &'a Value) -> Self {
         Self { value: value.into(), cold: None, ..*self }
     }
@@ -97,7 +98,7 @@ impl EntryRef<'_> {
         self.access
     }
 
-    /// At an active-active site: the dot of the key's atom, if it has only one.
+    /// The dot of the key's atom, if this is an active-active site and the key has exactly one atom.
     #[inline]
     pub(crate) fn dot(&self) -> Option<Dot> {
         self.dot.map(|bytes| Dot::from_bytes(*bytes))
@@ -110,20 +111,20 @@ impl EntryRef<'_> {
         self.cold.is_some()
     }
 
-    /// Where the value is, if it is only on disk.
+    /// The value's location on disk, if the entry is cold.
     #[inline]
     #[must_use]
     pub fn stub(&self) -> Option<Stub> {
         self.cold.and_then(Stub::from_bytes)
     }
 
-    /// The name of the value's type, as `TYPE` returns it, wherever the value is.
+    /// The type name that `TYPE` returns. Works for cold values too.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
         self.stub().map_or_else(|| self.value.type_name(), |stub| crate::rdb::record::type_name(stub.locator))
     }
 
-    /// How the entry was used until `now` (Unix milliseconds), in the form of snapshots.
+    /// The entry's access metadata as of `now` (Unix milliseconds), in snapshot form.
     #[must_use]
     pub fn usage(&self, tracking: Tracking, now: u64) -> Option<Usage> {
         tracking.usage(self.access, now)
@@ -136,26 +137,27 @@ impl EntryRef<'_> {
     }
 }
 
-/// The first bytes of an entry, decoded.
+/// The decoded header of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     flags: u8,
     key_len: u16,
     value_len: u16,
-    /// Expiry and use.
+    /// Expiry time and access metadata.
     pub(super) meta: Meta,
     len: u8,
     is_dotted: bool,
 }
 
 impl Head {
-    /// The head of an entry whose value is a string of `len` bytes in the page.
+    /// Creates the header for an inline string of `len` bytes.
     pub(super) fn string(key: &[u8], len: usize, edited: bool, meta: Meta) -> Self {
         let flags = if edited { EDITED } else { 0 };
         Self::new(flags, key.len() as u16, len as u16, meta)
     }
 
-    /// The head of an entry whose value is the object `index`; `key` is `None` if the object has the key, too.
+    /// Creates the header for the out-of-line object at `index`. `key` is `None` if the object also holds the
+    /// key.
     pub(super) fn object(key: Option<&[u8]>, index: u16, meta: Meta) -> Self {
         let flags = OBJECT | if key.is_none() { KEY_OBJECT } else { 0 };
         Self::new(flags, key.map_or(0, |key| key.len() as u16), index, meta)
@@ -179,7 +181,7 @@ impl Head {
         Self { flags, key_len, value_len, meta, len, is_dotted: false }
     }
 
-    /// This head with room for a dot, or without. [`Head::write`] leaves the bytes of the dot as they are.
+    /// Returns this header with or without space for a dot. [`Head::write`] leaves the dot's bytes untouched.
     #[inline]
     pub(super) fn dotted(self, is_dotted: bool) -> Self {
         if is_dotted == self.is_dotted {
@@ -195,54 +197,55 @@ impl Head {
         self.is_dotted
     }
 
-    /// The dot of the entry that `bytes` begin with.
+    /// Returns the dot of the entry at the start of `bytes`.
     #[inline]
     pub(super) fn dot<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8; Dot::BYTES]> {
         if self.is_dotted { bytes.get(DOT_AT..)?.first_chunk() } else { None }
     }
 
-    /// The flags that say what the entry is, without those that say how its numbers are written.
+    /// The flags that describe the entry's type, excluding the flags that describe field encodings.
     fn kind(self) -> u8 {
         self.flags & (OBJECT | KEY_OBJECT | EDITED | COLD)
     }
 
-    /// This head with another expiry.
+    /// Returns this header with a new expiry time.
     pub(super) fn expiring(self, expire_at: u64) -> Self {
         Self::new(self.kind(), self.key_len, self.value_len, Meta { expire_at, ..self.meta })
             .dotted(self.is_dotted)
     }
 
-    /// This head with another record of use.
+    /// Returns this header with new access metadata.
     pub(super) fn accessed(self, access: u32) -> Self {
         let meta = Meta { access: Some(access), ..self.meta };
         Self::new(self.kind(), self.key_len, self.value_len, meta).dotted(self.is_dotted)
     }
 
-    /// This head for a string that was changed in place, and now has `len` bytes.
+    /// Returns the header for a string that was modified in place and is now `len` bytes long.
     pub(super) fn edited(self, len: usize) -> Self {
         Self::new(EDITED, self.key_len, len as u16, self.meta).dotted(self.is_dotted)
     }
 
-    /// This head for a stub of `len` bytes.
+    /// Returns the header for a stub of `len` bytes.
     pub(super) fn cold(self, len: usize) -> Self {
         Self::new(COLD, self.key_len, len as u16, self.meta)
     }
 
-    /// This head of a stub, for the object that was read.
+    /// Converts a stub's header into the header for the object loaded from disk.
     pub(super) fn loaded(self, index: u16) -> Self {
         Self::new(OBJECT, self.key_len, index, self.meta)
     }
 
-    /// This head with another object.
+    /// Returns this header with a new object index.
     pub(super) fn with_object(self, index: u16) -> Self {
         Self::new(self.kind(), self.key_len, index, self.meta).dotted(self.is_dotted)
     }
 
-    /// Reads the head of the entry that `bytes` begin with.
+    /// Decodes the header of the entry at the start of `bytes`.
     #[inline]
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         if let Some(&[0, key_len, value_len]) = bytes.first_chunk() {
-            // A short string and nothing else, as most entries are. What callers ask of this head is decided while they are compiled.
+            // Fast path for the common case of a short string without metadata. The constant fields let the
+            // compiler fold the callers' checks.
             let (key_len, value_len) = (key_len.into(), value_len.into());
             return Some(Self {
                 flags: 0,
@@ -282,7 +285,7 @@ impl Head {
         Some(Self { flags, key_len, value_len, meta, len, is_dotted })
     }
 
-    /// Writes the head to the beginning of `target`, which must have room for it. Returns the rest of `target`.
+    /// Writes the header to the start of `target`, which must be large enough. Returns the rest of `target`.
     pub(super) fn write<'a>(&self, target: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (flags, rest) = target.split_first_mut()?;
         *flags = self.flags;
@@ -310,25 +313,25 @@ impl Head {
         }
     }
 
-    /// Bytes of the head itself.
+    /// Size of the header in bytes.
     pub(super) fn len(&self) -> usize {
         usize::from(self.len)
     }
 
-    /// Bytes of the whole entry in the page.
+    /// Size of the whole entry within the page, in bytes.
     #[inline]
     pub(super) fn entry_len(&self) -> usize {
         let value = if self.flags & OBJECT == 0 { usize::from(self.value_len) } else { 0 };
         self.len() + usize::from(self.key_len) + value
     }
 
-    /// Length of the key in the page.
+    /// Length of the inline key.
     #[inline]
     pub(super) fn key_len(&self) -> usize {
         usize::from(self.key_len)
     }
 
-    /// Index of the object that holds the value, if one does.
+    /// Index of the out-of-line object that holds the value, if any.
     #[inline]
     pub(super) fn object_index(&self) -> Option<usize> {
         (self.flags & OBJECT != 0).then_some(usize::from(self.value_len))
@@ -340,7 +343,7 @@ impl Head {
         self.flags & KEY_OBJECT != 0
     }
 
-    /// Whether the value is a string in the page.
+    /// Whether the value is an inline string.
     #[inline]
     pub(super) fn is_string(&self) -> bool {
         self.flags & (OBJECT | COLD) == 0
@@ -350,13 +353,13 @@ impl Head {
         Self::says_cold(self.flags)
     }
 
-    /// Whether the first byte of an entry is that of a stub.
+    /// Whether an entry's flags byte marks it as a stub.
     #[inline]
     pub(super) fn says_cold(flags: u8) -> bool {
         flags & COLD != 0
     }
 
-    /// Whether it is a string that was changed in place.
+    /// Whether the value is a string that was modified in place.
     pub(super) fn is_edited(&self) -> bool {
         self.flags & EDITED != 0
     }

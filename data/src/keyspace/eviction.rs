@@ -1,19 +1,19 @@
-//! Which keys are evicted when the data takes more than `maxmemory`.
+//! Selects keys to evict when memory usage exceeds `maxmemory`.
 //!
-//! As in Redis, a few keys are drawn at random, and the best candidate among them is evicted. The other candidates are
-//! remembered, so that the choice becomes better than a single sample.
+//! As in Redis, a few keys are sampled at random and the best candidate is evicted. The other candidates are
+//! kept in a pool, which gives better choices than a single sample would.
 
 use super::db::Address;
 use super::table::Place;
 use super::{At, Change, Keyspace, Tracking, Usage, access};
 
-/// How many good candidates are remembered.
+/// Size of the candidate pool.
 const POOL: usize = 16;
 
 /// How keys are chosen (`maxmemory-policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Only keys that expire are evicted.
+    /// Whether only keys with a TTL are evicted.
     pub volatile: bool,
     /// The property by which keys are compared.
     pub by: By,
@@ -22,7 +22,7 @@ pub struct Policy {
 /// The property by which keys are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
-    /// The last use, or the number of uses, depending on [`Tracking`].
+    /// Access recency or frequency, depending on [`Tracking`].
     Use,
     /// The expiry: the key that expires first is evicted first.
     Expiry,
@@ -53,19 +53,19 @@ struct Candidate {
     key: Box<[u8]>,
 }
 
-/// Remembered candidates. The last one is the best to evict.
+/// The pool of eviction candidates, sorted with the best candidate last.
 #[derive(Debug, Default)]
 pub struct Pool(Vec<Candidate>);
 
 impl Pool {
-    /// Takes the database and the key of the best candidate.
+    /// Removes the best candidate and returns its database and key.
     pub(crate) fn pop(&mut self) -> Option<(usize, Box<[u8]>)> {
         self.0.pop().map(|best| (best.db, best.key))
     }
 
     fn offer(&mut self, idleness: u64, db: usize, key: &[u8]) {
         let at = self.0.partition_point(|other| other.idleness < idleness);
-        // Keys mostly differ at their ends.
+        // Keys usually differ in their last byte, so compare that first.
         let is_same =
             |other: &Candidate| other.key.last() == key.last() && other.db == db && *other.key == *key;
         if (at == 0 && self.0.len() == POOL) || self.0.iter().any(is_same) {
@@ -79,24 +79,24 @@ impl Pool {
 }
 
 impl Keyspace {
-    /// Sets what is recorded about the use of keys from now on.
+    /// Sets which access metadata is recorded from now on.
     pub fn track(&mut self, tracking: Tracking) {
         self.tracking = tracking;
     }
 
-    /// Sets whether reads leave the record of use as it is from now on (`CLIENT NO-TOUCH`).
+    /// Sets whether subsequent reads leave access metadata unchanged (`CLIENT NO-TOUCH`).
     #[inline]
     pub fn set_untouched(&mut self, untouched: bool) {
         self.untouched = untouched;
     }
 
-    /// What is recorded about the use of keys.
+    /// Which access metadata is recorded.
     #[must_use]
     pub fn tracking(&self) -> Tracking {
         self.tracking
     }
 
-    /// How often a key was used, on a scale to 255 (`OBJECT FREQ`); `None` if there is no such key.
+    /// Returns a key's access frequency from 0 to 255 (`OBJECT FREQ`), or `None` if the key does not exist.
     #[must_use]
     pub fn frequency(&self, at: At, key: &[u8]) -> Option<u32> {
         self.peek(at, key).map(|entry| self.tracking.frequency(entry.access, at.now))
@@ -110,7 +110,7 @@ impl Keyspace {
         Some(entry.access.map_or(0, |account| access::idle_seconds(Some(account), at.now)))
     }
 
-    /// Sets how a key was used until now, if that is recorded.
+    /// Sets a key's access metadata, if that kind of metadata is tracked.
     pub fn set_usage(&mut self, at: At, key: &[u8], usage: Usage) {
         if let Some(account) = self.tracking.restored(Some(usage), at.now)
             && let Some((address, place, _)) = self.locate(at.db, key)
@@ -134,8 +134,8 @@ impl Keyspace {
         }
     }
 
-    /// Draws some keys, and removes the best candidate under the policy. Returns its database and name, or `None` if no
-    /// key may be evicted.
+    /// Samples keys and evicts the best candidate under the policy. Returns its database and name, or `None`
+    /// if no key is evictable.
     pub fn evict(
         &mut self,
         policy: Policy,
@@ -147,14 +147,14 @@ impl Keyspace {
         std::iter::from_fn(|| pool.pop()).find(|(db, key)| self.evict_key(policy, *db, key))
     }
 
-    /// Draws some keys of each database.
+    /// Samples keys from every database into the pool.
     pub(crate) fn draw_all(&mut self, policy: Policy, samples: usize, now: u64, pool: &mut Pool) {
         for db in 0..self.databases {
             self.draw(policy, samples, At { db, now }, pool);
         }
     }
 
-    /// Removes a key if the policy allows it, and returns whether it has.
+    /// Evicts a key if the policy allows it. Returns whether the key was evicted.
     pub(crate) fn evict_key(&mut self, policy: Policy, db: usize, key: &[u8]) -> bool {
         let Some((address, place, entry)) = self.locate(db, key) else { return false };
         if (policy.volatile && entry.expire_at == 0)

@@ -1,4 +1,4 @@
-//! Keys that have expired.
+//! Key expiry.
 
 use kv_core::slot::{SLOT_COUNT, Slot};
 
@@ -11,20 +11,22 @@ pub enum ExpiryMode {
     /// The key is removed when it is found, and recorded so that its removal can be propagated. Masters do this.
     #[default]
     Delete,
-    /// The key is hidden, and kept until the master sends its removal. Replicas do this for their clients.
+    /// The key is hidden, but kept until the master replicates its deletion. Used for client commands on
+    /// replicas.
     Hide,
-    /// The key still exists until it is removed. This is for commands that come from the master or from a file.
+    /// The key is treated as live until it is explicitly removed. Used for commands from the master or from a
+    /// file.
     Ignore,
 }
 
-/// The result of one search for expired keys.
+/// The result of one expiry cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpirySearch {
-    /// Keys with a time to live that were checked. Keys in slots where nothing is due are not counted.
+    /// Number of keys with a TTL that were checked. Keys in slots where nothing is due are not counted.
     pub looked_at: usize,
-    /// Expired keys, which were removed.
+    /// Number of expired keys that were removed.
     pub expired: usize,
-    /// The search reached the end of all databases; the next one begins at their start.
+    /// Whether the cycle reached the end of the last database, so that the next cycle starts over.
     pub round: bool,
 }
 
@@ -45,8 +47,8 @@ pub(super) struct ExpiryCursor {
 }
 
 impl Keyspace {
-    /// Removes expired keys. It checks about `budget` entries and slots at most, and continues there the next time.
-    /// Does nothing unless the mode is [`ExpiryMode::Delete`].
+    /// Removes expired keys. Checks at most about `budget` entries and slots, resuming where the previous
+    /// call stopped. Does nothing unless the mode is [`ExpiryMode::Delete`].
     pub fn expire_cycle(&mut self, now: u64, budget: usize) -> ExpirySearch {
         let mut found = ExpirySearch::default();
         if self.expiry != ExpiryMode::Delete {
@@ -76,8 +78,8 @@ impl Keyspace {
         found
     }
 
-    /// Removes the expired keys of the page at the cursor, and moves the cursor on. Also returns how much of the budget
-    /// that took.
+    /// Removes the expired keys in the page at the cursor and advances the cursor. Also returns the budget
+    /// consumed.
     fn expire_page(&mut self, at: At) -> (ExpirySearch, usize) {
         let ExpiryCursor { slot, page, .. } = self.cursor;
         let next_slot = ExpiryCursor { db: at.db, slot: slot.saturating_add(1).min(SLOT_COUNT), page: 0 };
@@ -87,7 +89,7 @@ impl Keyspace {
             return (ExpirySearch::default(), 1);
         };
         if page == 0 {
-            // The pages visited from here on set it anew. Keys that are written in the meantime lower it, too.
+            // Recomputed as the slot's pages are visited. Keys written in the meantime also lower it.
             table.soonest = u64::MAX;
         }
         let Some(found) = table.pages().get(page) else {
@@ -115,11 +117,11 @@ impl Keyspace {
         (ExpirySearch { looked_at, expired, round: false }, cost)
     }
 
-    /// The average time to live, in milliseconds, of the keys of a database that expire. It is estimated from a sample;
-    /// 0 if no key expires.
+    /// Estimates the average TTL of a database's expiring keys from a sample, in milliseconds. Returns 0 if
+    /// no key has a TTL.
     #[must_use]
     pub fn mean_ttl(&self, db: usize, now: u64) -> u64 {
-        /// The number of slots in the sample, spread over all slots, and the most entries of each.
+        /// Number of evenly spaced slots to sample, and the maximum number of entries sampled per slot.
         const SLOTS: usize = 256;
         const ENTRIES: usize = 100;
         let Some(db) = self.db(db) else { return 0 };
@@ -138,7 +140,7 @@ impl Keyspace {
         !self.expired.is_empty() || !self.lapsed.is_empty()
     }
 
-    /// The keys that were removed because they had expired, since the last call. The caller propagates their removal.
+    /// Returns the expired keys removed since the last call. The caller must propagate their removal.
     pub fn take_expired(&mut self) -> Vec<(usize, Box<[u8]>)> {
         std::mem::take(&mut self.expired)
     }

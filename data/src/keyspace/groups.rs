@@ -1,6 +1,7 @@
-//! Key groups: in which slot a key is stored, also while the groups change.
+//! Maps keys to slots according to the key groups, including while the groups are changing.
 //!
-//! After a change the keys go to their new slots a few at a time. Meanwhile a look-up finds a key in either slot.
+//! After a change, keys move to their new slots incrementally. In the meantime, lookups check both the old
+//! and the new slot.
 
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{Slot, key_slot};
@@ -11,21 +12,21 @@ use super::page::NewValue;
 use super::value::Str;
 use super::{At, EntryRef, Keyspace};
 
-/// The two bits of a cursor of `SCAN` from this one on tell under which groups the scan has begun.
+/// Position of the two bits in a `SCAN` cursor that identify the key groups in effect when the scan started.
 const STAMP_SHIFT: u32 = 39;
 
-/// The groups of a database that has some, or has just lost them.
+/// The key group state of a database that has key groups, or is still regrouping after their removal.
 #[derive(Debug)]
 pub(super) struct Placement {
     groups: KeyGroups,
-    /// The groups under which keys may still be stored.
+    /// Previous key groups, under which some keys may still be stored.
     former: Vec<KeyGroups>,
-    /// The slot, and the cursor in it, from which on there may be such keys.
+    /// The slot and scan cursor at which regrouping resumes.
     next: (Slot, u64),
 }
 
 impl Placement {
-    /// `None` without groups, so that look-ups need only one test.
+    /// Returns `None` if there are no groups, so that lookups need only a single check.
     pub(super) fn of(groups: &KeyGroups) -> Option<Box<Self>> {
         (!groups.is_empty())
             .then(|| Box::new(Self { groups: groups.clone(), former: Vec::new(), next: (0, 0) }))
@@ -33,7 +34,7 @@ impl Placement {
 }
 
 impl Db {
-    /// The slot in which a key is stored, or would be.
+    /// Returns the slot that holds a key, or the slot into which it would be inserted.
     #[inline]
     pub(super) fn slot_of(&self, key: &[u8]) -> Slot {
         match &self.placement {
@@ -54,7 +55,7 @@ impl Db {
         self.placement.as_ref().is_some_and(|placement| !placement.former.is_empty())
     }
 
-    /// Returns whether keys may have to go to other slots.
+    /// Sets the key groups. Returns whether keys may need to move to other slots.
     fn set_groups(&mut self, groups: &KeyGroups) -> bool {
         let present = self.placement.as_ref().map(|placement| placement.groups.clone()).unwrap_or_default();
         if self.len() == 0 {
@@ -70,7 +71,7 @@ impl Db {
         true
     }
 
-    /// Puts the keys of the next page or two into their slots. Returns how many keys it has checked.
+    /// Moves the keys in the next page or two to their correct slots. Returns the number of keys checked.
     fn regroup(&mut self, mut seen: Seen<'_>) -> usize {
         let Some(placement) = &self.placement else { return 0 };
         let (groups, (from, within)) = (placement.groups.clone(), placement.next);
@@ -94,7 +95,7 @@ impl Db {
         checked
     }
 
-    /// Nothing changes for a reader of the key, so nobody is told but a snapshot.
+    /// Moves a key to another slot. This is invisible to readers, so only a running snapshot is notified.
     fn relocate(&mut self, mut seen: Seen<'_>, key: &[u8], from: Slot, to: Slot) -> Option<()> {
         let address = self.address(from, key);
         let (place, entry) = self.find(address, key)?;
@@ -129,7 +130,8 @@ impl Keyspace {
         self
     }
 
-    /// Sets the key groups. All keys can be found at once, but are listed under their old slots until [`Keyspace::regroup`] is done.
+    /// Sets the key groups. Lookups find all keys immediately, but keys are listed under their old slots
+    /// until [`Keyspace::regroup`] finishes.
     pub fn set_groups(&mut self, groups: KeyGroups) {
         self.memo.forget();
         let changed = self.dbs.iter_mut().flatten().map(|db| db.set_groups(&groups)).filter(|is| *is).count();
@@ -140,14 +142,14 @@ impl Keyspace {
         self.groups = groups;
     }
 
-    /// Whether keys may still be stored in the slots of former groups.
+    /// Whether some keys may still be in the slots that previous key groups assigned.
     #[inline]
     #[must_use]
     pub fn is_regrouping(&self) -> bool {
         self.is_regrouping
     }
 
-    /// Checks about `count` keys, and puts them into the slots of the present groups.
+    /// Checks about `count` keys and moves them to the slots that the current key groups assign.
     pub fn regroup(&mut self, count: usize) {
         let mut checked = 0;
         while self.is_regrouping && checked < count {
@@ -159,8 +161,9 @@ impl Keyspace {
         }
     }
 
-    /// Like [`Keyspace::scan`], also if the groups change meanwhile. The scan then begins again when all keys are in their new slots.
-    /// Until then it shows nothing and regroups instead, so that it also ends within a script.
+    /// Like [`Keyspace::scan`], but tolerates key group changes. After a change, the scan restarts once all
+    /// keys are in their new slots. Until then, each call returns no keys and advances the regrouping
+    /// instead, so that a scan inside a script still terminates.
     pub(crate) fn scan_across_changes(
         &mut self,
         at: At,
@@ -168,7 +171,7 @@ impl Keyspace {
         count: usize,
         show: impl FnMut(EntryRef<'_>),
     ) -> u64 {
-        /// So many keys at least are checked, so that a client needs few calls.
+        /// Minimum number of keys checked per call, to limit client round trips.
         const LEAST: usize = 1000;
         let stamp = u64::from(self.stamp) << STAMP_SHIFT;
         if stamp == 0 {
@@ -239,7 +242,7 @@ mod tests {
         let (mut cursor, mut seen) = (0, BTreeSet::new());
         for call in 0.. {
             if call == 30 {
-                keyspace.set_groups(groups(&["b"])); // whose slot the scan has passed
+                keyspace.set_groups(groups(&["b"])); // the scan is already past this group's slot
             }
             cursor =
                 keyspace.scan_across_changes(AT, cursor, 100, |entry| _ = seen.insert(entry.key.to_vec()));

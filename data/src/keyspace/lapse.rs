@@ -1,22 +1,23 @@
-//! Fields of hashes that have expired.
+//! Hash field expiry, called *lapse* in identifiers.
 //!
-//! Reads hide such fields. They are removed by the search, or when a command writes them. A master replicates each
-//! removal, or a command that overwrites the field. So the effect is the same at a replica, whatever its clock says.
+//! Reads hide expired fields. The fields are removed by the expiry cycle or when a command writes to them.
+//! The master replicates either the removal or a command that overwrites the field, so a replica reaches the
+//! same state regardless of its clock.
 
 use super::value::{Hash, Unexpired};
 use super::{At, Change, ExpiryMode, ExpirySearch, Keyspace, WrongType};
 
-/// How many cold hashes with expired fields are asked for at a time.
+/// Maximum number of pending load requests for cold hashes with expired fields.
 const WANTED: usize = 256;
 
-/// How expired fields came to their end.
+/// What happened to a set of expired fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lapse {
-    /// They were removed.
+    /// The fields were removed.
     Removed,
-    /// They were removed by the command that has set them, because their time was in the past.
+    /// The command that set the fields also removed them, because their expiry time was in the past.
     SetInPast,
-    /// They got new values. The command that does this is replicated, and no removal.
+    /// The fields were overwritten. The overwriting command is replicated instead of a removal.
     Overwritten,
 }
 
@@ -29,9 +30,9 @@ pub struct Lapsed {
     pub key: Box<[u8]>,
     /// The fields.
     pub fields: Vec<Box<[u8]>>,
-    /// No field was left, so the key was removed, too.
+    /// Whether the hash became empty, so that the key was removed too.
     pub was_last: bool,
-    /// How the fields came to their end.
+    /// What happened to the fields.
     pub how: Lapse,
 }
 
@@ -54,27 +55,27 @@ impl Keyspace {
         Ok(self.read::<Hash>(at, key)?.map(|hash| Unexpired::new(hash, now)))
     }
 
-    /// The number of hashes in a database that have fields which expire.
+    /// The number of hashes with expiring fields in a database.
     #[inline]
     #[must_use]
     pub fn expiring_hashes(&self, db: usize) -> usize {
         self.db(db).map_or(0, |db| db.hashes.len())
     }
 
-    /// Whether any database has such hashes.
+    /// Whether any database has hashes with expiring fields.
     #[must_use]
     pub fn has_expiring_fields(&self) -> bool {
         (0..self.dbs.len()).any(|db| self.expiring_hashes(db) > 0)
     }
 
-    /// Removes those of these fields that have expired. A command calls this before it writes them.
+    /// Removes any of `fields` that have expired. Commands call this before writing to the fields.
     #[inline]
     pub fn lapse_if_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) {
         self.lapse(at, key, self.due(at, key, fields));
     }
 
-    /// Records that a command is about to overwrite these fields, and returns how many of them have expired. The
-    /// command must be replicated in a form that does not depend on their old values or times.
+    /// Records that a command is about to overwrite `fields`, and returns how many of them have expired. The
+    /// command must be replicated in a form that does not depend on their old values or TTLs.
     #[inline]
     pub fn overwrite_due<'f>(&mut self, at: At, key: &[u8], fields: impl Iterator<Item = &'f [u8]>) -> usize {
         let fields = self.due(at, key, fields);
@@ -91,7 +92,7 @@ impl Keyspace {
         count
     }
 
-    /// Those of these fields that have expired, each once.
+    /// Returns the expired fields among `fields`, without duplicates.
     #[inline]
     pub(crate) fn due<'f>(
         &self,
@@ -113,12 +114,12 @@ impl Keyspace {
         due
     }
 
-    /// Removes these fields as expired, whatever their times are.
+    /// Removes `fields` as expired, regardless of their expiry times.
     pub fn lapse(&mut self, at: At, key: &[u8], fields: Vec<Box<[u8]>>) {
         self.lapse_as(Lapse::Removed, at, key, fields);
     }
 
-    /// Like [`Keyspace::lapse`]; `how` says what listeners are told.
+    /// Like [`Keyspace::lapse`]. `how` determines which notifications are sent.
     pub(crate) fn lapse_as(&mut self, how: Lapse, at: At, key: &[u8], mut fields: Vec<Box<[u8]>>) {
         if fields.is_empty() {
             return;
@@ -133,8 +134,8 @@ impl Keyspace {
         }
     }
 
-    /// Removes up to `budget` fields that have expired, the earliest of each database first. Does nothing unless the mode
-    /// is [`ExpiryMode::Delete`]. The result says `round` if none is left.
+    /// Removes up to `budget` expired fields, earliest first within each database. Does nothing unless the
+    /// mode is [`ExpiryMode::Delete`]. Sets `round` in the result if no expired fields remain.
     pub fn expire_fields(&mut self, now: u64, budget: usize) -> ExpirySearch {
         let mut removed = 0;
         for db in (0..self.dbs.len()).filter(|_| budget > 0) {
@@ -157,7 +158,8 @@ impl Keyspace {
                 let fields: Vec<_> = fields.take(budget - removed).map(Box::from).collect();
                 let count = fields.len();
                 self.lapse(at, &key, fields);
-                // A hash with a damaged part keeps its fields, and must not use up the turn of the others.
+                // A hash with a corrupt chunk keeps its fields, and must not use up the budget and starve
+                // other hashes.
                 removed += self.end_command(db, std::iter::once(&*key)).map_or(1, |()| count.max(1));
                 if removed >= budget {
                     return ExpirySearch { looked_at: removed, expired: removed, round: false };
@@ -167,8 +169,8 @@ impl Keyspace {
         ExpirySearch { looked_at: removed, expired: removed, round: true }
     }
 
-    /// The fields that were removed because they had expired, since the last call. The caller propagates their removal,
-    /// before the effects of the command that has caused it.
+    /// Returns the expired fields removed since the last call. The caller must propagate their removal before
+    /// the effects of the command that triggered it.
     pub fn take_lapsed(&mut self) -> Vec<Lapsed> {
         std::mem::take(&mut self.lapsed)
     }

@@ -1,4 +1,4 @@
-//! Frees large values on a separate thread, because that takes long.
+//! Frees large values on a background thread, because freeing them is slow.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,10 +8,11 @@ use super::Keyspace;
 use super::db::Db;
 use super::value::Value;
 
-/// Values with more blocks of memory than this are freed on the other thread. Redis has the same limit.
+/// Values with more allocations than this are freed in the background. Redis uses the same threshold.
 const WORTH_A_THREAD: usize = 64;
 
-/// How many values may wait for the thread. More are freed at once by the caller, so that garbage does not pile up.
+/// Queue capacity. When the queue is full, the caller frees values synchronously so that garbage does not
+/// pile up.
 const QUEUE: usize = 4096;
 
 /// Which kinds of removal free memory on a separate thread: the directives `lazyfree-lazy-*` and `replica-lazy-flush`.
@@ -73,8 +74,8 @@ struct Counts {
     freed: AtomicUsize,
 }
 
-/// Frees values and databases: at once, or on a thread. The thread starts when it is first needed, and ends when this
-/// value is dropped.
+/// Frees values and databases, either synchronously or on a background thread. The thread starts on first use
+/// and exits when this value is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Freer {
     pub(super) lazily: LazyFree,
@@ -86,7 +87,7 @@ impl Freer {
     /// Frees a removed value, if there is one.
     #[inline]
     pub(super) fn value(&mut self, value: Option<Value>, lazily: bool) {
-        // A value that is still being shown in parts goes to the owner of the `Part` instead.
+        // A value that is still being traversed incrementally is handed to the owner of the `Part` instead.
         if let Some(value) = value.and_then(Value::removed) {
             let lazily = lazily || value.parted().is_some();
             self.free(Garbage::Value(value), lazily);
@@ -107,7 +108,7 @@ impl Freer {
             let counts = Arc::clone(&self.counts);
             let thread = std::thread::Builder::new().name("kv-lazy-free".into());
             if thread.spawn(move || work(&receiver, &counts)).is_err() {
-                return drop(garbage); // there may be a thread for the next one
+                return drop(garbage); // the next call retries the spawn
             }
             self.queue = Some(sender);
         }
@@ -142,7 +143,7 @@ impl Keyspace {
         self.freer.lazily = lazily;
     }
 
-    /// Number of keys whose values wait to be freed.
+    /// Number of keys whose values are waiting to be freed.
     #[must_use]
     pub fn lazyfree_pending(&self) -> usize {
         self.freer.counts.pending.load(Ordering::Relaxed)

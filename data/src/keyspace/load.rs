@@ -1,4 +1,4 @@
-//! Sets keys as they come from a file or from a master. The clock is not checked.
+//! Inserts keys loaded from a file or received from a master, without checking for expiry.
 
 use kv_core::slot::Slot;
 
@@ -11,7 +11,8 @@ use super::{At, Keyspace, Tracking, Usage, address_of};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Coming<'a> {
     pub(crate) key: &'a [u8],
-    /// Its string or its stub, of at most [`STRING_MAX`](super::STRING_MAX) bytes; `None` for any other value.
+    /// The string value or stub, at most [`STRING_MAX`](super::STRING_MAX) bytes long. `None` for any other
+    /// value.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) expire_at: u64,
     pub(crate) usage: Option<Usage>,
@@ -32,8 +33,8 @@ impl Coming<'_> {
 }
 
 impl Keyspace {
-    /// Gives a slot the pages that these keys will fill, so that none has to grow or split. The keys must be loaded next. Returns false,
-    /// and does nothing, if the slot has keys.
+    /// Preallocates a slot's pages for `keys`, so that no page has to grow or split. The keys must be loaded
+    /// next. Returns false and does nothing if the slot is not empty.
     pub(crate) fn reserve<'a>(&mut self, at: At, slot: Slot, keys: impl Iterator<Item = Coming<'a>>) -> bool {
         let (tracking, is_empty) = (self.tracking, self.slot_len(at.db, slot) == 0);
         if is_empty && let Some((db, seen)) = self.writable(at.db) {
@@ -46,7 +47,8 @@ impl Keyspace {
         is_empty
     }
 
-    /// Loads strings into the room that was reserved for them, and returns how many. It stops at a key that exists or has no room.
+    /// Loads strings into the space reserved for them and returns the number loaded. Stops at the first key
+    /// that already exists or does not fit.
     pub(crate) fn fill<'a>(
         &mut self,
         at: At,
@@ -59,7 +61,7 @@ impl Keyspace {
         self.writable(at.db).map_or(0, |(db, seen)| db.fill(seen, slot, strings))
     }
 
-    /// Sets the value of `key` as it comes from a file or from a master. The clock is not checked.
+    /// Sets `key` to a value loaded from a file or received from a master, without checking for expiry.
     pub fn insert_loaded(&mut self, db: usize, key: &[u8], value: Value, expire_at: u64) {
         let noted = self.memo.recall(db, key);
         let Some((found, _)) = self.writable(db) else { return };
@@ -68,7 +70,7 @@ impl Keyspace {
         self.put(db, address, place, key, value, Meta::expiring(expire_at));
     }
 
-    /// Like [`Keyspace::insert_loaded`], and sets how the key was used until now, if that is recorded.
+    /// Like [`Keyspace::insert_loaded`], but also restores the key's access metadata if it is tracked.
     pub fn load(&mut self, at: At, key: &[u8], value: Value, expire_at: u64, usage: Option<Usage>) {
         let access = self.tracking.restored(usage, at.now);
         let noted = self.memo.recall(at.db, key);

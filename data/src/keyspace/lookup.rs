@@ -1,9 +1,9 @@
-//! Look-ups for commands. They remove an expired key first, and record the use of the key.
+//! Key lookups for commands. A lookup removes the key first if it has expired, and records the access.
 
 use super::value::{Kind, Str};
 use super::{Address, At, Collection, EntryRef, Keyspace, Place, Tracking, WrongType};
 
-/// How many look-ups found a key, and how many did not.
+/// Lookup hit and miss counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lookups {
     /// Keys that existed.
@@ -13,7 +13,7 @@ pub struct Lookups {
 }
 
 impl Lookups {
-    /// Adds the look-ups between two readings of the counters.
+    /// Adds the difference between two counter readings.
     pub fn add(&mut self, before: Self, after: Self) {
         self.hits += after.hits - before.hits;
         self.misses += after.misses - before.misses;
@@ -21,7 +21,7 @@ impl Lookups {
 }
 
 impl Keyspace {
-    /// All look-ups of commands until now, including commands that only change data.
+    /// Cumulative lookup counters for all commands, including write-only commands.
     #[must_use]
     #[inline]
     pub fn lookups(&self) -> Lookups {
@@ -45,14 +45,14 @@ impl Keyspace {
         self.db(at.db)?.slot(address.slot)?.entry(place)
     }
 
-    /// Like [`Keyspace::find`], and records the use of the key.
+    /// Like [`Keyspace::find`], but also records the access.
     #[inline]
     pub fn use_key(&mut self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
         let (address, place) = self.use_place(at, key)?;
         self.db(at.db)?.slot(address.slot)?.entry(place)
     }
 
-    /// Like [`Keyspace::use_key`], and returns the place of the key.
+    /// Like [`Keyspace::use_key`], but returns the key's location.
     #[inline]
     pub(super) fn use_place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let (address, place) = self.look_up(at, key)?;
@@ -81,7 +81,8 @@ impl Keyspace {
         page.and_then(|page| page.string(place.index)).map(Some).ok_or(WrongType)
     }
 
-    /// What `count` returns for the HyperLogLog that `key` holds. A long one remembers that until it changes.
+    /// Returns the result of `count` for the HyperLogLog at `key`. For a long string, the result is cached
+    /// until the string changes.
     pub(crate) fn count_sketch<E: From<WrongType>>(
         &mut self,
         at: At,

@@ -1,19 +1,19 @@
-//! Remembers the addresses of keys that are about to be used, so that a look-up need not compute them a second time.
+//! Caches the addresses of keys that are about to be used, so that lookups do not have to recompute them.
 
 use std::cell::Cell;
 
 use super::db::Address;
 
-/// A command may skip some of its keys. So the search for the next one looks at this many addresses.
+/// How many addresses to look ahead when searching for a key, because a command may skip some of its keys.
 const SKIPPED: usize = 3;
 
-/// Addresses of keys. A key is recognised by where its bytes are in memory. This is safe only while no other bytes can
-/// take that place: the caller keeps the keys borrowed, and calls `forget` before the borrow ends.
+/// Cached key addresses. Keys are identified by pointer and length, which is only valid while that memory is
+/// not reused. The caller must therefore keep the keys borrowed and call `forget` before the borrow ends.
 #[derive(Debug, Default)]
 pub(super) struct Memo {
     db: usize,
     addresses: Vec<(usize, usize, Address)>,
-    /// Index of the address that was asked for last.
+    /// Index of the most recently requested address.
     at: Cell<usize>,
 }
 
@@ -51,7 +51,7 @@ impl Memo {
         self.addresses.get(from + found).map(|(_, _, address)| *address)
     }
 
-    /// Forgets all addresses. Needed before the bytes of the keys move, and when databases are replaced.
+    /// Clears the cache. Must be called before the key bytes move and whenever databases are replaced.
     #[inline]
     pub(super) fn forget(&mut self) {
         self.addresses.clear();

@@ -1,10 +1,10 @@
-//! The data: databases of slots of keys.
+//! The keyspace, organized into databases, slots and keys.
 //!
-//! Keys are packed into pages ([`Page`]). Pages make up the hash table of a slot, and slots make up a database.
-//! Commands reach strings by [`Keyspace::read_str`] and [`Keyspace::set_str`], and other values by typed closures
-//! ([`Keyspace::read`], [`Keyspace::modify`], [`Keyspace::upsert`]). Only `value` knows how values are laid out. An
-//! observer is told of every change to a page before it happens. So a snapshot can show the state of the moment at
-//! which it began.
+//! Keys are packed into pages ([`Page`]). Pages form a slot's hash table, and slots form a database. Commands
+//! access strings through [`Keyspace::read_str`] and [`Keyspace::set_str`], and other values through typed
+//! accessors ([`Keyspace::read`], [`Keyspace::modify`], [`Keyspace::upsert`]). Only the `value` module knows
+//! how values are laid out. An observer is notified before a page changes, which lets a snapshot capture the
+//! state at the time it started.
 
 mod access;
 mod active;
@@ -72,7 +72,7 @@ pub use watch::{Change, Ticket};
 
 use crate::rdb::Dialect;
 
-/// The database and the time of a command.
+/// The database and time at which a command runs.
 #[derive(Clone, Copy, Debug)]
 pub struct At {
     /// The database.
@@ -81,12 +81,12 @@ pub struct At {
     pub now: u64,
 }
 
-/// What happens to a key's time to live when the key gets a new value.
+/// What happens to a key's TTL when the key is given a new value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expire {
-    /// The key does not expire any more.
+    /// The TTL is removed.
     Never,
-    /// The time to live stays as it is.
+    /// The TTL is preserved.
     Keep,
     /// The key expires at this Unix time in milliseconds.
     At(u64),
@@ -100,7 +100,7 @@ impl Expire {
     }
 }
 
-/// A key holds a value of another type than the command works on.
+/// A command was run on a key that holds the wrong type of value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the key holds a value of another type")]
 pub struct WrongType;
@@ -108,7 +108,7 @@ pub struct WrongType;
 /// All databases.
 pub struct Keyspace {
     dbs: Vec<Option<Box<Db>>>,
-    /// How many of them clients see. Only an active-active site has more.
+    /// Number of client-visible databases. Only an active-active site has additional, hidden databases.
     databases: usize,
     active: Option<Box<active::Active>>,
     expiry: ExpiryMode,
@@ -124,34 +124,34 @@ pub struct Keyspace {
     tracking: Tracking,
     freer: lazy::Freer,
     memo: Memo,
-    /// Reads do not change the record of use.
+    /// Whether reads leave access metadata unchanged.
     untouched: bool,
     lookups: Lookups,
-    /// All databases were emptied since [`Keyspace::take_flushed`] was last called.
+    /// Whether all databases were flushed since the last call to [`Keyspace::take_flushed`].
     flushed: bool,
     random: fastrand::Rng,
-    /// Slots that are being moved here from another shard. Their keys do not expire, are not evicted, and no client
-    /// sees them.
+    /// Slots being imported from another shard. Their keys are exempt from expiry and eviction, and are
+    /// invisible to clients.
     staged: Option<Box<SlotSet>>,
-    /// Number of the current snapshot. The observer has not seen pages with an older number.
+    /// Sequence number of the current snapshot. The observer has not yet seen pages with an older number.
     version: u32,
-    /// The key groups. Each database has them, too.
+    /// The key groups. Each database also keeps a copy.
     groups: KeyGroups,
     is_regrouping: bool,
-    /// Changes when keys begin to go to other slots; 0 if they never did.
+    /// Changes each time regrouping starts. 0 if keys have never been regrouped.
     stamp: u8,
     tier: Option<tier::Tier>,
-    /// Set during a command, if there is a disk.
+    /// Set while a command runs, if tiered storage is configured.
     running: Option<tier::Running>,
     /// See [`Keyspace::take_wanted`].
     wanted: Vec<(usize, Box<[u8]>)>,
 }
 
-/// The address of a key: the remembered one if there is one.
+/// Returns a key's address, using the cached address if available.
 #[inline]
 fn address_of(noted: Option<Address>, db: &Db, key: &[u8]) -> Address {
     let address = || db.address(db.slot_of(key), key);
-    debug_assert!(noted.is_none_or(|noted| noted == address()), "a key that was noted is where it was");
+    debug_assert!(noted.is_none_or(|noted| noted == address()), "the cached key address is stale");
     noted.unwrap_or_else(address)
 }
 
@@ -163,7 +163,7 @@ impl std::fmt::Debug for Keyspace {
 }
 
 impl Keyspace {
-    /// Empty databases; each takes memory from its first key on.
+    /// Creates an empty keyspace. Each database is allocated when it receives its first key.
     #[must_use]
     pub fn new(databases: usize) -> Self {
         Self {
@@ -197,25 +197,25 @@ impl Keyspace {
         }
     }
 
-    /// Sets what is recorded about the use of keys.
+    /// Sets which access metadata is recorded.
     #[must_use]
     pub fn tracking_as(mut self, tracking: Tracking) -> Self {
         self.track(tracking);
         self
     }
 
-    /// The dialect in which snapshots and payloads have hashes whose fields expire.
+    /// The dialect used to encode hashes with expiring fields in snapshots and `DUMP` payloads.
     #[must_use]
     pub fn dialect(&self) -> Dialect {
         self.dialect
     }
 
-    /// Sets the dialect for snapshots that begin from now on, and for payloads.
+    /// Sets the dialect for future snapshots and `DUMP` payloads.
     pub fn set_dialect(&mut self, dialect: Dialect) {
         self.dialect = dialect;
     }
 
-    /// How many databases there are.
+    /// Number of client-visible databases.
     #[inline]
     #[must_use]
     pub fn databases(&self) -> usize {
@@ -234,19 +234,19 @@ impl Keyspace {
         self.dbs.iter().take(self.databases).flatten().map(|db| db.len()).sum()
     }
 
-    /// Whether no database holds a key.
+    /// Whether all databases are empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.dbs.iter().flatten().all(|db| db.len() == 0)
     }
 
-    /// Number of keys of a database that have a time to live.
+    /// Number of keys with a TTL in a database.
     #[must_use]
     pub fn expiring_len(&self, db: usize) -> usize {
         self.db(db).map_or(0, Db::expiring_len)
     }
 
-    /// Bytes that keys and values take. What the allocator adds is not counted.
+    /// Memory used by keys and values, in bytes, excluding allocator overhead.
     #[must_use]
     pub fn used_memory(&self) -> usize {
         let parts = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
@@ -255,13 +255,13 @@ impl Keyspace {
             + self.active.as_ref().map_or(0, |active| active.memory())
     }
 
-    /// Sets what happens to expired keys.
+    /// Sets how expired keys are handled.
     #[inline]
     pub fn set_expiry_mode(&mut self, mode: ExpiryMode) {
         self.expiry = mode;
     }
 
-    /// What happens to expired keys.
+    /// How expired keys are handled.
     #[must_use]
     pub fn expiry_mode(&self) -> ExpiryMode {
         self.expiry
@@ -275,7 +275,7 @@ impl Keyspace {
         self.dbs.get_mut(db)?.as_deref_mut()
     }
 
-    /// A database that is about to be changed, and the observer that must see the change.
+    /// Returns a database for writing, together with the observer that must be notified of changes.
     fn writable(&mut self, db: usize) -> Option<(&mut Db, Seen<'_>)> {
         let found = self.dbs.get_mut(db)?.get_or_insert_with(|| Db::new(&self.groups));
         Some((found, Seen { db, version: self.version, observer: self.observer.as_mut() }))
@@ -293,14 +293,14 @@ impl Keyspace {
         Some((address, place, entry))
     }
 
-    /// The entry of `key`, or `None` if the key has expired.
+    /// Returns the entry for `key`, or `None` if the key is missing or has expired.
     #[must_use]
     pub fn peek(&self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {
         let (_, _, entry) = self.locate(at.db, key)?;
         (!self.is_gone(&entry, at.now)).then_some(entry)
     }
 
-    /// The value of `key`, as a type of collection.
+    /// Returns the value of `key` as collection type `T`.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -320,10 +320,10 @@ impl Keyspace {
         }
     }
 
-    /// Removes `key` as expired, because it was given a time in the past.
+    /// Expires `key` immediately, because it was given an expiry time in the past.
     pub fn expire_now(&mut self, at: At, key: &[u8]) {
         if let Some((address, place)) = self.place(at, key) {
-            // For watchers this is a write: the key had not expired by itself.
+            // Watchers treat this as a write, because the key did not expire naturally.
             self.watches.mark(at.db, key, Change::Written);
             self.remove_expired(at.db, address, place, key);
         }
@@ -339,7 +339,8 @@ impl Keyspace {
         }
     }
 
-    /// The place of `key`. An expired key is removed first. `None` also if the key is hidden.
+    /// Returns the location of `key`, or `None` if it is missing or has expired. Depending on the mode, an
+    /// expired key is removed or only hidden.
     #[inline]
     fn place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let noted = self.memo.recall(at.db, key);
@@ -355,7 +356,7 @@ impl Keyspace {
         None
     }
 
-    /// Sets the value of `key`. An old value is replaced, whatever its type.
+    /// Sets the value of `key`, replacing any existing value regardless of its type.
     pub fn insert(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
         self.insert_loaded(at.db, key, value, expire_at);
@@ -366,7 +367,7 @@ impl Keyspace {
         }
     }
 
-    /// Sets `key` to a string. An old value is replaced, whatever its type.
+    /// Sets `key` to a string, replacing any existing value regardless of its type.
     pub fn set_str(&mut self, at: At, key: &[u8], bytes: &[u8], expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
         let noted = self.memo.recall(at.db, key);
@@ -400,7 +401,7 @@ impl Keyspace {
     #[inline]
     fn expiry_after(&mut self, at: At, key: &[u8], expire: Expire) -> u64 {
         if self.notes_touched() {
-            // Watchers are told both: that the old key expired, and that there is a new one.
+            // Notify watchers of both events: the old key's expiry and the new key's creation.
             self.expire_if_due(at, key);
         }
         match expire {
@@ -435,8 +436,8 @@ impl Keyspace {
         self.delete(at, key, self.freer.lazily.server_del)
     }
 
-    /// Removes `key`. With `lazily` a large value is freed on a separate thread. Returns whether the key existed; an
-    /// expired key counts as missing.
+    /// Removes `key`. If `lazily` is set, a large value is freed in the background. Returns whether the key
+    /// existed; an expired key counts as missing.
     pub fn delete(&mut self, at: At, key: &[u8], lazily: bool) -> bool {
         let Some((address, place)) = self.place(at, key) else { return self.remove_hidden(at, key) };
         self.watches.touch(at.db, key, Change::Removed);
@@ -451,13 +452,14 @@ impl Keyspace {
             && let Some(gone) = db.remove(seen, address, place)
         {
             self.freer.value(gone.object, self.freer.lazily.expire);
-            // A client that began to watch the key while it was visible must hear of its removal.
+            // A client that started watching the key while it was visible must be notified of its removal.
             self.watches.mark(at.db, key, Change::Removed);
         }
         false
     }
 
-    /// Removes `key`, and returns its value and when it would have expired (0: never). `None` if the key has expired.
+    /// Removes `key` and returns its value and expiry time (0 if it has no TTL). Returns `None` if the key is
+    /// missing or has expired.
     pub fn take(&mut self, at: At, key: &[u8]) -> Option<(Value, u64)> {
         let (address, place) = self.place(at, key)?;
         let entry = self.db(at.db)?.slot(address.slot)?.entry(place)?;
@@ -471,7 +473,8 @@ impl Keyspace {
         Some((gone.object.or(text)?, gone.expire_at))
     }
 
-    /// Sets when `key` expires (0: never). Returns when it expired before, or `None` if there is no such key.
+    /// Sets the expiry time of `key`, where 0 removes the TTL. Returns the previous expiry time, or `None` if
+    /// the key does not exist.
     pub fn set_expire(&mut self, at: At, key: &[u8], expire_at: u64) -> Option<u64> {
         let (address, place) = self.place(at, key)?;
         self.watches.touch(at.db, key, Change::Written);
@@ -479,10 +482,10 @@ impl Keyspace {
         db.set_expire(seen, address, place, key, expire_at)
     }
 
-    /// Empties a database. With `lazily` it is freed on a separate thread.
+    /// Flushes a database. If `lazily` is set, its memory is freed in the background.
     pub fn flush(&mut self, db: usize, lazily: bool) {
-        /// While a snapshot runs, a database up to this size is emptied key by key. Otherwise the snapshot would have
-        /// to begin anew. Pages that the snapshot has not seen yet are copied for it.
+        /// During a snapshot, a database up to this size is flushed key by key, so that the snapshot does not
+        /// have to restart. Pages that the snapshot has not yet visited are copied first.
         const FEW: usize = 10_000;
         const LITTLE: usize = 4 * 1024 * 1024;
         let is_small = self.len(db) <= FEW && self.db(db).map_or(0, Db::memory) <= LITTLE;
@@ -509,7 +512,7 @@ impl Keyspace {
         std::mem::take(&mut self.flushed)
     }
 
-    /// Empties every database. With `lazily` they are freed on a separate thread.
+    /// Flushes all databases. If `lazily` is set, their memory is freed in the background.
     pub fn flush_all(&mut self, lazily: bool) {
         self.flushed = true;
         self.take_all().dbs.into_iter().flatten().for_each(|db| self.freer.db(db, lazily));
@@ -554,12 +557,12 @@ impl Keyspace {
         true
     }
 
-    /// Replaces the data by the data of `loaded`. The observer, the expiry mode and the counters stay.
+    /// Replaces all data with the contents of `loaded`. Keeps the observer, the expiry mode and the counters.
     pub fn replace_all(&mut self, loaded: Self) {
         let databases =
             if loaded.is_active() { loaded.databases } else { self.databases.max(loaded.databases) };
         (0..databases).for_each(|db| self.touch_all(db, |_, key| loaded.locate(db, key).is_some()));
-        self.flush_all(self.freer.lazily.replica_flush); // which forgets all addresses
+        self.flush_all(self.freer.lazily.replica_flush); // also clears the address cache
         (self.dbs, self.databases, self.active) = (loaded.dbs, databases, loaded.active);
         self.dbs.resize_with(databases.max(self.dbs.len()), || None);
         self.set_groups(self.groups.clone());
@@ -568,8 +571,8 @@ impl Keyspace {
         self.cursor = ExpiryCursor::default();
     }
 
-    /// Sets the slots whose keys are still arriving from another shard. Until all have arrived, these keys neither
-    /// expire nor are evicted, because later parts of the transfer rely on them.
+    /// Sets the slots that are being imported from another shard. Their keys are exempt from expiry and
+    /// eviction until the migration completes, because later parts of the transfer depend on them.
     pub fn stage(&mut self, slots: Option<SlotSet>) {
         self.staged = slots.map(Box::new);
     }
@@ -578,7 +581,7 @@ impl Keyspace {
         self.staged.as_ref().is_some_and(|staged| staged.contains(slot))
     }
 
-    /// Number of keys in a database, without those of staged slots.
+    /// Number of keys in a database, excluding staged slots.
     #[must_use]
     pub fn shown_len(&self, db: usize) -> usize {
         let staged = self.staged.iter().flat_map(|staged| staged.iter());
@@ -591,13 +594,13 @@ impl Keyspace {
         self.db(db).and_then(|db| db.slot(slot)).map_or(0, |table| table.len())
     }
 
-    /// Bytes that the keys and values of a slot take.
+    /// Memory used by a slot's keys and values, in bytes.
     #[must_use]
     pub fn slot_memory(&self, db: usize, slot: Slot) -> usize {
         self.db(db).and_then(|db| db.slot(slot)).map_or(0, |table| table.memory())
     }
 
-    /// Bytes of the values of a slot that are only on disk, or in parts.
+    /// Total size of a slot's cold values and chunked collections, in bytes.
     #[must_use]
     pub fn slot_cold_bytes(&self, db: usize, slot: Slot) -> usize {
         self.db(db).map_or(0, |db| db.cold_bytes(slot))
@@ -608,13 +611,13 @@ impl Keyspace {
         self.db(db).and_then(|db| db.slot(slot)).into_iter().flat_map(|table| table.iter())
     }
 
-    /// The lowest slot from `from` on that holds a key.
+    /// Returns the first non-empty slot at or after `from`.
     #[must_use]
     pub fn next_occupied_slot(&self, db: usize, from: Slot) -> Option<Slot> {
         self.db(db)?.next_occupied(from)
     }
 
-    /// The visible entries of a database, in the order of their slots.
+    /// Iterates over the visible entries of a database in slot order.
     pub fn entries(&self, at: At) -> impl Iterator<Item = EntryRef<'_>> {
         let db = self.db(at.db);
         let shown = |slot: &Slot| !self.is_staged(*slot);
@@ -623,15 +626,16 @@ impl Keyspace {
         slots.flat_map(|table| table.iter()).filter(move |entry| !self.is_gone(entry, at.now))
     }
 
-    /// Shows some entries of a slot from `cursor` on, including expired ones. Returns the next cursor, or 0 at the end.
-    /// A key that exists during the whole scan is shown at least once.
+    /// Calls `show` for a batch of a slot's entries starting at `cursor`, including expired entries. Returns
+    /// the next cursor, or 0 at the end. A key that exists for the whole scan is visited at least once.
     pub fn scan_slot(&self, db: usize, slot: Slot, cursor: u64, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
         let table = self.db(db).and_then(|db| db.slot(slot));
         table.map_or(0, |table| table.scan(cursor, |page| page.iter().for_each(&mut show)))
     }
 
-    /// Shows entries from `cursor` on until at least `count` were checked. Returns the next cursor, or 0 at the end. A
-    /// key that exists during the whole scan is shown, whatever else changes. The low 14 bits of a cursor are its slot.
+    /// Calls `show` for entries starting at `cursor`, until at least `count` have been checked. Returns the
+    /// next cursor, or 0 at the end. A key that exists for the whole scan is always visited, regardless of
+    /// concurrent changes. The low 14 bits of a cursor hold the slot.
     pub fn scan(&self, at: At, cursor: u64, count: usize, mut show: impl FnMut(EntryRef<'_>)) -> u64 {
         let mut seen = 0;
         let mut from = (cursor % u64::from(SLOT_COUNT)) as Slot;
@@ -661,14 +665,15 @@ impl Keyspace {
         }
     }
 
-    /// A random visible key. Gives up after some attempts if most keys are hidden.
+    /// Returns a random visible key. If most keys are hidden, it may give up after a fixed number of
+    /// attempts.
     pub fn random_key(&self, at: At, random: &mut fastrand::Rng) -> Option<&[u8]> {
         const ATTEMPTS: usize = 100;
         let db = self.db(at.db).filter(|db| db.len() > 0)?;
         let mut picks = (0..ATTEMPTS).filter_map(|_| db.nth(random.usize(..db.len())));
         let shown = |key: &[u8]| self.staged.is_none() || !self.is_staged(self.groups.slot(key));
         let found = picks.find(|entry| !self.is_gone(entry, at.now) && shown(entry.key));
-        // Staged keys may outnumber the others by far.
+        // Fallback for when staged keys far outnumber visible keys.
         let among_first = || {
             let count = self.staged.as_ref().map(|_| self.shown_len(at.db)).filter(|count| *count > 0)?;
             self.entries(at).take(random.usize(1..=count.min(ATTEMPTS))).last()

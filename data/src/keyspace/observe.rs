@@ -1,16 +1,16 @@
-//! Shows the keyspace as it was at one moment, while it continues to change.
+//! Provides a point-in-time view of the keyspace while writes continue.
 
 use kv_core::slot::Slot;
 
 use super::value::{Part, Reader, Sink, Value, Whereabouts};
 use super::{Keyspace, Page, Showing};
 
-/// Is told of changes to the keyspace before they happen.
+/// Receives a notification before the keyspace changes.
 pub trait WriteObserver: Send {
-    /// An entry of this page is about to be added, changed or removed, and the observer has not seen the page yet.
+    /// Called before an entry is added, changed or removed in a page that the observer has not yet seen.
     fn before_write(&mut self, db: usize, slot: Slot, page: &mut Page);
 
-    /// Whole databases are about to be emptied or swapped.
+    /// Called before whole databases are flushed or swapped.
     fn before_flush(&mut self, dbs: &[usize]);
 }
 
@@ -23,7 +23,7 @@ impl Keyspace {
         std::mem::replace(&mut self.observer, observer)
     }
 
-    /// Shows a page to `show`, unless the observer has seen it already. Returns whether the page exists.
+    /// Passes a page to `show`, unless the observer has already seen it. Returns whether the page exists.
     pub fn visit_page(&mut self, db: usize, slot: Slot, page: usize, show: impl FnOnce(&mut Page)) -> bool {
         let version = self.version;
         let found = self.db_mut(db).and_then(|db| db.slot_mut(slot)?.page_mut(page));
@@ -35,12 +35,12 @@ impl Keyspace {
         true
     }
 
-    /// Frees a value that was shown and is no longer needed. A large value is freed on a separate thread.
+    /// Frees a value that an observer no longer needs. Large values are freed in the background.
     pub fn release(&mut self, value: Value) {
         self.freer.value(Some(value), true);
     }
 
-    /// How the value of a key can be read as it is now, while it continues to change.
+    /// Returns how to read a point-in-time view of a key's value while writes continue.
     #[must_use]
     pub fn showing(&self, db: usize, key: &[u8]) -> Showing {
         let value = self
@@ -49,15 +49,16 @@ impl Keyspace {
         value.map_or(Showing::Whole, Value::showing)
     }
 
-    /// Begins to show a collection of [`Showing::Elements`] to a slot move, whether or not a snapshot runs. No more is
-    /// shown once the collection has left its key. `None` if there is no such key.
+    /// Starts an incremental traversal of a [`Showing::Elements`] collection for a slot migration,
+    /// independently of any running snapshot. The traversal stops once the key no longer holds the
+    /// collection. Returns `None` if the key does not exist.
     pub fn show_to_move(&mut self, db: usize, key: &[u8], sink: Sink) -> Option<Part> {
         let elements = self.locate(db, key)?.2.value.elements();
         let (part, tap) = Part::of(Reader::Move, db, key, elements, sink);
         self.change_unseen(db, key, |value| value.set_tap(tap)).map(|()| part)
     }
 
-    /// Changes the taps of a value. That is no write, so the observer is not told.
+    /// Changes a value's taps. This is not a write, so the observer is not notified.
     pub(super) fn change_unseen<R>(
         &mut self,
         db: usize,
@@ -68,7 +69,7 @@ impl Keyspace {
         self.db_mut(db)?.slot_mut(address.slot)?.page_mut(place.page)?.change_object(place.index, change)
     }
 
-    /// Shows a few more elements of a collection that is shown in parts. Returns whether any were left.
+    /// Advances an incremental traversal by a few elements. Returns whether any elements remained.
     pub fn show_more(&mut self, part: &Part) -> bool {
         match part.whereabouts() {
             Whereabouts::Key(db, key) => {

@@ -1,9 +1,11 @@
-//! A page: the entries of one hash bucket, packed into one block of memory.
+//! A page holds the entries of one hash bucket, packed into a single allocation.
 //!
-//! Entries are added from the front. The directory grows from the end: groups of eight one-byte tags and eight two-byte
-//! offsets. So a look-up compares eight tags at once, and reads few entries other than the wanted one. Between entries
-//! and directory is free space. Collections, long strings and long keys do not fit into a page. Each is an object
-//! beside the page, and its entry holds the index of that object. So small entries need no allocation of their own.
+//! Entries grow from the front and the directory grows from the back, with free space in between. The
+//! directory consists of groups of eight one-byte tags and eight two-byte offsets, so a lookup compares eight
+//! tags at a time and rarely reads a non-matching entry.
+//!
+//! Small entries are stored inline and need no allocation of their own. Collections, long strings and long
+//! keys are stored out of line as *objects*, and their entries hold the object's index.
 
 mod compaction;
 mod edit;
@@ -25,22 +27,22 @@ use super::value::{Bloom, Kind, Str, Stream, Tap, Value, ValueRef};
 pub(super) use split::Room;
 pub(super) use tier::Residence;
 
-/// Entries of a group of the directory.
+/// Number of entries per directory group.
 const LANES: usize = 8;
-/// Bytes of a group: tags, then offsets.
+/// Size of a directory group in bytes: tags followed by offsets.
 const GROUP: usize = LANES + 2 * LANES;
-/// The largest page: offsets take two bytes.
+/// Maximum page size, limited by the two-byte offsets.
 const PAGE_MAX: usize = 1 << 16;
 
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 
-/// A value that is stored beside a page, with its key if that is long.
+/// An out-of-line value, together with its key if the key is long.
 #[derive(Clone, Debug)]
 enum Object {
     Value(Value),
     Keyed(Box<(Box<[u8]>, Value)>),
-    /// A value that is on disk, too.
+    /// A value that also has an up-to-date copy on disk.
     Clean(Box<(Locator, Value)>),
 }
 
@@ -81,10 +83,10 @@ impl Object {
 /// The objects of a page. The index of an object stays the same when others are removed.
 #[derive(Clone, Debug, Default)]
 struct Objects {
-    /// Many pages have one object. It is stored here, without a block of memory for the list.
+    /// Many pages have a single object, which is stored inline to avoid allocating a list.
     list: SmallVec<[Option<Object>; 1]>,
     vacant: usize,
-    /// Bytes that the objects take.
+    /// Memory used by the objects, in bytes.
     memory: usize,
 }
 
@@ -118,11 +120,11 @@ impl Objects {
     }
 }
 
-/// The page cannot take the entry, because it would become too large. The table has to split the page first.
+/// The entry would make the page too large. The table must split the page first.
 #[derive(Debug)]
 pub(super) struct Full;
 
-/// A value that is to be put into a page.
+/// A value to insert into a page.
 #[derive(Debug)]
 pub(super) enum NewValue<'a> {
     /// A string of at most [`STRING_MAX`] bytes.
@@ -132,12 +134,12 @@ pub(super) enum NewValue<'a> {
         /// Whether the string was changed in place.
         edited: bool,
     },
-    /// Any other value, which is stored beside the page.
+    /// Any other value. It is stored out of line.
     Object(Value),
 }
 
 impl<'a> NewValue<'a> {
-    /// A string that was set as a whole.
+    /// Wraps a newly set string that has not been modified in place.
     pub(super) fn string(bytes: &'a [u8]) -> Self {
         if bytes.len() <= STRING_MAX {
             Self::Inline { bytes, edited: false }
@@ -146,7 +148,8 @@ impl<'a> NewValue<'a> {
         }
     }
 
-    /// Any value. A small string is moved to `scratch`, and copied from there into the page.
+    /// Wraps a value of any type. A short string is moved to `scratch`, from where it is later copied into
+    /// the page.
     pub(super) fn of(value: Value, scratch: &'a mut Str) -> Self {
         match value {
             Value::Str(text) if text.len() <= STRING_MAX => {
@@ -161,15 +164,15 @@ impl<'a> NewValue<'a> {
 /// How an observer should read a value.
 #[derive(Debug)]
 pub enum Showing {
-    /// Whole, at once.
+    /// All at once.
     Whole,
-    /// In parts, by a [`Tap`]. This is for large collections.
+    /// Incrementally, through a [`Tap`]. Used for large collections.
     Elements,
-    /// In parts, from these bytes, which never change. This is for long strings.
+    /// Incrementally, from this immutable buffer. Used for long strings.
     Bytes(Arc<Vec<u8>>),
-    /// In parts, from this copy. This is for large streams.
+    /// Incrementally, from this copy. Used for large streams.
     Stream(Stream),
-    /// In parts, from this copy. This is for large Bloom filters.
+    /// Incrementally, from this copy. Used for large Bloom filters.
     Bloom(Bloom),
 }
 
@@ -178,7 +181,7 @@ pub enum Showing {
 pub struct Page {
     bytes: Box<[u8]>,
     objects: Option<Box<Objects>>,
-    /// The number of the last snapshot that has seen this page.
+    /// Sequence number of the last snapshot that visited this page.
     pub(super) version: u32,
     /// Offset at which the free space begins.
     used: u32,
@@ -188,7 +191,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// An empty page that counts as seen by the snapshot with this number.
+    /// Creates an empty page, marked as already visited by snapshot `version`.
     pub(super) fn new(version: u32) -> Self {
         Self { version, ..Self::default() }
     }
@@ -199,14 +202,14 @@ impl Page {
         usize::from(self.count)
     }
 
-    /// Whether there is no entry.
+    /// Whether the page has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes that the page takes, including its objects. The space of removed entries does not count, because new
-    /// entries can take it.
+    /// Memory used by the page and its objects, in bytes. Excludes the space of removed entries, which new
+    /// entries can reuse.
     pub(super) fn memory(&self) -> usize {
         let objects = self.objects.as_deref();
         self.bytes.len() - self.garbage as usize
@@ -216,7 +219,7 @@ impl Page {
             })
     }
 
-    /// Bytes of the entries that are stored in the page itself.
+    /// Size of the live entries in the page itself, in bytes.
     pub(super) fn live_bytes(&self) -> usize {
         (self.used - self.garbage) as usize
     }
@@ -226,12 +229,14 @@ impl Page {
         (0..self.len()).filter_map(|index| self.entry(index))
     }
 
-    /// Shows the present entries, and how each value should be read. For a collection `show` may return a tap.
+    /// Calls `show` with each entry and the way its value should be read. For a collection, `show` may return
+    /// a tap to attach.
     pub fn show(&mut self, mut show: impl FnMut(&EntryRef<'_>, Showing) -> Option<Tap>) {
         self.show_with_stubs(|entry, _, showing| show(entry, showing));
     }
 
-    /// Like [`Page::show`], with the stub of each value that is on disk, also if it is in memory as well.
+    /// Like [`Page::show`], but also passes the stub of every value that is on disk, even if it is also in
+    /// memory.
     pub fn show_with_stubs(
         &mut self,
         mut show: impl FnMut(&EntryRef<'_>, Option<Stub>, Showing) -> Option<Tap>,
@@ -298,21 +303,21 @@ impl Page {
         Head::read(self.tail(index)?)
     }
 
-    /// The tags of each group of the directory, as one number.
+    /// Iterates over the directory groups, yielding each group's tags as one word.
     #[inline]
     fn tags(&self) -> impl Iterator<Item = u64> {
         let groups = self.bytes.rchunks_exact(GROUP).take(self.len().div_ceil(LANES));
         groups.map(|group| group.first_chunk().map_or(0, |tags| u64::from_le_bytes(*tags)))
     }
 
-    /// The index of `key` among the entries, and when it expires (0: never). `tag` is never 0.
+    /// Returns the index of `key` and its expiry time (0 if it has no TTL). `tag` must not be 0.
     #[inline(always)]
     pub(super) fn find(&self, tag: u8, key: &[u8]) -> Option<(usize, u64)> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
         for (group, tags) in self.tags().enumerate() {
             let tags = tags ^ wanted;
-            // Each matching tag makes a zero byte. A borrow can mark other bytes, too; comparing the key rules these
-            // out.
+            // Each matching tag yields a zero byte. A borrow in the subtraction can cause false positives,
+            // which the key comparison rejects.
             let mut matches = tags.wrapping_sub(LOW_BITS) & !tags & HIGH_BITS;
             while matches != 0 {
                 let index = group * LANES + (matches.trailing_zeros() / 8) as usize;
@@ -328,7 +333,7 @@ impl Page {
         None
     }
 
-    /// Begins to load the directory and the head of the objects into the processor's caches.
+    /// Prefetches the directory and the object list header.
     #[inline]
     pub(super) fn warm_directory(&self) {
         let start = self.bytes.len().saturating_sub(self.len().div_ceil(LANES) * GROUP);
@@ -338,7 +343,7 @@ impl Page {
         }
     }
 
-    /// The first entry with this tag.
+    /// Returns the index of the first entry with this tag.
     #[inline]
     fn likely(&self, tag: u8) -> Option<usize> {
         let wanted = LOW_BITS.wrapping_mul(u64::from(tag));
@@ -349,23 +354,23 @@ impl Page {
         })
     }
 
-    /// Begins to load the first entry with this tag, and returns its index.
+    /// Prefetches the first entry with this tag and returns its index.
     #[inline]
     pub(super) fn warm_entry(&self, tag: u8) -> Option<usize> {
-        /// Most keys with their short values fit into this many bytes.
+        /// Enough bytes to cover a typical key and its short value.
         const USUAL: usize = 128;
         let index = self.likely(tag)?;
         prefetch::start(self.tail(index)?, USUAL);
         Some(index)
     }
 
-    /// Whether any value is or was stored beside the page.
+    /// Whether the page has, or once had, out-of-line values.
     #[inline]
     pub(super) fn has_objects(&self) -> bool {
         self.objects.is_some()
     }
 
-    /// Begins to load the object of an entry, if it has one.
+    /// Prefetches an entry's object, if it has one.
     #[inline]
     pub(super) fn warm_object(&self, index: usize) {
         let object = || self.objects.as_deref()?.list.get(self.head(index)?.object_index()?);
@@ -396,7 +401,7 @@ impl Page {
         }
     }
 
-    /// The entry at a place.
+    /// Returns the entry at `index`.
     #[inline]
     pub(super) fn entry(&self, index: usize) -> Option<EntryRef<'_>> {
         let tail = self.tail(index)?;
@@ -427,7 +432,7 @@ impl Page {
         Some(EntryRef { key, value, expire_at, access, cold: None, dot: head.dot(tail) })
     }
 
-    /// The bytes of the entry at a place, if it has a string in memory. This decodes less than [`Page::entry`].
+    /// Returns the value at `index` if it is an in-memory string. Cheaper than [`Page::entry`].
     #[inline]
     pub(super) fn string(&self, index: usize) -> Option<&[u8]> {
         let tail = self.tail(index)?;
@@ -438,12 +443,12 @@ impl Page {
         }
     }
 
-    /// When the entry at a place expires; 0: never.
+    /// The expiry time of the entry at `index`, or 0 if it has no TTL.
     pub(super) fn expire_at(&self, index: usize) -> u64 {
         self.head(index).map_or(0, |head| head.meta.expire_at)
     }
 
-    /// Changes the object of an entry, if it has one, and updates the memory count.
+    /// Modifies an entry's object, if it has one, and updates the memory accounting.
     pub(super) fn change_object<R>(
         &mut self,
         index: usize,
@@ -464,7 +469,7 @@ impl Page {
         self.make_room(len, self.len() + 1)
     }
 
-    /// Makes `len` bytes of free space, beside a directory of this many entries.
+    /// Ensures `len` bytes of free space in addition to a directory for `entries` entries.
     fn make_room(&mut self, len: usize, entries: usize) -> Result<(), Full> {
         let directory = entries.div_ceil(LANES) * GROUP;
         if self.used as usize + len + directory <= self.bytes.len() {
@@ -472,8 +477,8 @@ impl Page {
         }
         let mut needed = self.live_bytes() + len + directory;
         if self.garbage > 0 {
-            // Spare room of a sixteenth. Without it, entries that change their length would cause a rebuild again and
-            // again.
+            // Add 1/16 headroom. Otherwise, entries that keep changing length would trigger repeated
+            // rebuilds.
             needed += needed / 16;
         }
         if needed > PAGE_MAX {
@@ -483,7 +488,7 @@ impl Page {
         Ok(())
     }
 
-    /// Gives memory back if much of the block is unused.
+    /// Shrinks the allocation if much of it is unused.
     fn trim(&mut self) {
         let needed = self.live_bytes() + self.len().div_ceil(LANES) * GROUP;
         if needed < self.bytes.len() * 5 / 8 {
@@ -491,7 +496,7 @@ impl Page {
         }
     }
 
-    /// Moves all entries into a new block of `capacity` bytes, without the space of removed ones.
+    /// Moves all entries into a new block of `capacity` bytes, dropping the space of removed entries.
     fn rebuild(&mut self, capacity: usize) {
         if self.garbage == 0 && self.extend(capacity).is_some() {
             return;
@@ -533,7 +538,7 @@ impl Page {
         }
     }
 
-    /// Writes an entry, given as head, key and value, into the free space. Returns its offset.
+    /// Writes an entry's header, key and value into the free space. Returns its offset.
     fn write(&mut self, head: &Head, key: &[u8], value: &[u8]) -> usize {
         let offset = self.used as usize;
         let target = self.bytes.get_mut(offset..offset + head.entry_len());
@@ -548,14 +553,14 @@ impl Page {
         offset
     }
 
-    /// Writes the dot of the entry at an offset, whose head has room for it.
+    /// Writes the dot of the entry at `offset`. Its header must have space for a dot.
     fn write_dot(&mut self, offset: usize, dot: &[u8; Dot::BYTES]) {
         if let Some(place) = self.bytes.get_mut(offset + DOT_AT..).and_then(<[u8]>::first_chunk_mut) {
             *place = *dot;
         }
     }
 
-    /// The most bytes that an entry can take in a page.
+    /// An upper bound on the entry's size within a page, in bytes.
     pub(super) fn entry_len(key: &[u8], value: &NewValue<'_>, meta: Meta) -> usize {
         let key = (key.len() <= KEY_MAX).then_some(key);
         match (value, key) {
@@ -591,8 +596,8 @@ impl Page {
         self.count += 1;
     }
 
-    /// Replaces the value and expiry of an entry, and returns the object that it had. [`Page::reserve`] must have made
-    /// room.
+    /// Replaces an entry's value and expiry time, and returns its previous object. [`Page::reserve`] must
+    /// have been called first.
     pub(super) fn replace(
         &mut self,
         index: usize,
@@ -613,7 +618,7 @@ impl Page {
         Some(object.into_value())
     }
 
-    /// Removes an entry, and returns its object. The last entry of the page gets its index.
+    /// Removes an entry and returns its object. The page's last entry takes over the vacated index.
     pub(super) fn remove(&mut self, index: usize) -> Option<Value> {
         let head = self.head(index)?;
         let object = self.discard(&head);
@@ -629,7 +634,8 @@ impl Page {
     }
 }
 
-/// Whether two keys are equal. Keys of the usual lengths are compared by both ends, which saves a call.
+/// Whether two keys are equal. Keys of typical lengths are compared by a fixed-size prefix and suffix, which
+/// avoids a function call.
 #[inline(always)]
 fn is_same(a: &[u8], b: &[u8]) -> bool {
     fn ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
@@ -643,8 +649,8 @@ fn is_same(a: &[u8], b: &[u8]) -> bool {
         }
 }
 
-/// The size of the block for this number of bytes. At most a sixteenth is spare. Each step is a size class of the
-/// node's allocator. With jemalloc's four sizes for each power of two, pages take a fifth more.
+/// Rounds `bytes` up to a size class of the node's allocator, wasting at most 1/16. With jemalloc's four size
+/// classes per power of two, pages use a fifth more memory.
 fn size_class(bytes: usize) -> usize {
     let step = bytes.saturating_sub(1).max(1).ilog2().saturating_sub(4);
     bytes.next_multiple_of(1 << step.max(4)).min(PAGE_MAX)

@@ -1,9 +1,9 @@
-//! Entries in pages, by linear hashing. The keys of a slot are stored like this, and so are the fields of a large hash
-//! or set.
+//! A linear hashing table whose buckets are pages. It stores the keys of a slot, and the elements of a large
+//! hash or set.
 //!
-//! When pages fill up, one page at a time is split; when they empty, two are merged. So growth never pauses for longer
-//! than one page takes, however many entries there are. Pages that are not split yet cost no extra memory, because the
-//! size of a page adapts to its content.
+//! As the table fills up, pages are split one at a time; as it empties, they are merged in pairs. Resizing
+//! therefore never takes longer than processing one page, regardless of the table size. Pages that have not
+//! been split yet waste no memory, because each page is sized to its contents.
 //!
 //! Source: Litwin, "Linear hashing: a new tool for file and table addressing", VLDB 1980.
 
@@ -16,14 +16,14 @@ use super::entry::{EntryRef, Meta};
 use super::page::{NewValue, Page, Room};
 use super::value::Value;
 
-/// Average number of entries per page above which a page is added.
+/// A page is split when the average number of entries per page exceeds this.
 const PAGE_ENTRIES: usize = 40;
-/// Average bytes of entries per page above which a page is added.
+/// A page is split when the average entry data per page exceeds this many bytes.
 const PAGE_BYTES: usize = 4096;
-/// Pages are merged when the averages fall below this fraction of the limits for splitting.
+/// Pages are merged when the averages fall below the split thresholds divided by this factor.
 const MERGE_FRACTION: usize = 4;
 
-/// How many pages so many entries should have, if they take so many bytes there.
+/// The target number of pages for `entries` entries with a total inline size of `bytes`.
 #[inline]
 fn pages_for(entries: usize, bytes: usize) -> usize {
     entries.div_ceil(PAGE_ENTRIES).max(bytes.div_ceil(PAGE_BYTES).min(entries.div_ceil(4)))
@@ -45,21 +45,21 @@ impl KeyHash {
     }
 }
 
-/// The owner of the pages. It computes the hashes of keys, and sees each page before it changes.
+/// The owner of a table. It hashes keys and is notified before each page changes.
 pub(super) trait Owner {
     /// The hash of a key.
     fn hash(&self, key: &[u8]) -> KeyHash;
 
-    /// A page without entries.
+    /// Creates an empty page.
     fn new_page(&self) -> Page {
         Page::default()
     }
 
-    /// An entry of this page is about to be added, changed or removed.
+    /// Called before an entry in this page is added, changed or removed.
     fn before(&mut self, _page: &mut Page) {}
 }
 
-/// The place of an entry, until the pages change.
+/// The location of an entry. Valid until the table is modified.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     pub(super) page: usize,
@@ -69,12 +69,12 @@ pub(super) struct Place {
 /// A hash table whose buckets are pages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages {
-    /// Most slots have one page. It is stored here, so that no pointer has to be followed.
+    /// Most slots have a single page, which is stored inline to avoid a pointer dereference.
     list: SmallVec<[Page; 1]>,
     len: usize,
-    /// Bytes of all entries that are stored in pages.
+    /// Total inline size of all entries, in bytes.
     live_bytes: usize,
-    /// Bytes of all pages and their objects.
+    /// Memory used by all pages and their objects, in bytes.
     memory: usize,
 }
 
@@ -84,12 +84,12 @@ impl Pages {
         self.len
     }
 
-    /// Bytes that all pages take, with the list of pages.
+    /// Memory used by all pages and the page list, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.memory + self.spilled()
     }
 
-    /// Bytes of the list of pages, if it has a block of its own.
+    /// Size of the page list in bytes if it is heap-allocated, otherwise 0.
     fn spilled(&self) -> usize {
         if self.list.spilled() { self.list.capacity() * size_of::<Page>() } else { 0 }
     }
@@ -114,7 +114,7 @@ impl Pages {
         self.list.iter().flat_map(Page::iter)
     }
 
-    /// How many low bits of a hash choose the page. Pages that were split already use one bit more.
+    /// The number of low hash bits that select a page. Pages that have already been split use one more bit.
     fn level(&self) -> u32 {
         self.list.len().max(1).ilog2()
     }
@@ -125,7 +125,7 @@ impl Pages {
         if wide < self.list.len() { wide } else { wide & ((1 << level) - 1) }
     }
 
-    /// The page from which page `last` is split, if `last` is the highest one.
+    /// Returns the page from which the highest page, `last`, is split.
     pub(super) fn origin(last: usize) -> usize {
         last - (1 << last.max(1).ilog2())
     }
@@ -135,7 +135,7 @@ impl Pages {
         self.find_expiring(hash, key).map(|(place, _)| place)
     }
 
-    /// The place of a key, and when the key expires (0: never).
+    /// Returns a key's location and its expiry time (0 if it has no TTL).
     #[inline(always)]
     pub(super) fn find_expiring(&self, hash: KeyHash, key: &[u8]) -> Option<(Place, u64)> {
         let page = self.page_of(hash);
@@ -143,7 +143,7 @@ impl Pages {
         Some((Place { page, index }, expire_at))
     }
 
-    /// The page of a key, and the key's tag there.
+    /// Returns the page that a key hashes to, and the key's tag.
     #[inline]
     pub(super) fn home(&self, hash: KeyHash) -> Option<(&Page, u8)> {
         Some((self.list.get(self.page_of(hash))?, hash.tag()))
@@ -154,12 +154,12 @@ impl Pages {
         self.list.get(place.page)?.entry(place.index)
     }
 
-    /// When an entry expires; 0: never.
+    /// An entry's expiry time, or 0 if it has no TTL.
     pub(super) fn expire_at(&self, place: Place) -> u64 {
         self.list.get(place.page).map_or(0, |page| page.expire_at(place.index))
     }
 
-    /// Shows a page to the owner, changes it, and updates the totals.
+    /// Notifies the owner, modifies a page and updates the totals.
     fn change<R>(
         &mut self,
         owner: &mut impl Owner,
@@ -185,7 +185,7 @@ impl Pages {
         self.change(owner, place.page, |page| page.change_object(place.index, change))?
     }
 
-    /// Sets the value of a key. `found` is the key's place if it exists. Returns the object that was replaced.
+    /// Sets the value of a key. `found` is the key's location if it exists. Returns the previous object.
     pub(super) fn insert(
         &mut self,
         owner: &mut impl Owner,
@@ -228,8 +228,8 @@ impl Pages {
             if let Some(object) = done {
                 break object;
             }
-            // This page has reached the largest size, many times the average. Pages are split in turn until this one
-            // is.
+            // This page has reached the maximum size, many times the average. Split pages in order until its
+            // turn comes.
             self.split_next(owner);
             place = self.find(hash, key);
         };
@@ -238,7 +238,8 @@ impl Pages {
         object
     }
 
-    /// Makes the pages for these keys, which must be inserted next. Does nothing if there are pages.
+    /// Preallocates pages for `keys`, which must be inserted next. Does nothing if the table already has
+    /// pages.
     pub(super) fn reserve<'k>(&mut self, owner: &impl Owner, keys: impl Iterator<Item = (&'k [u8], Room)>) {
         if !self.list.is_empty() {
             return;
@@ -290,7 +291,8 @@ impl Pages {
         done
     }
 
-    /// Removes an entry. Returns its object, and whether pages were merged. Without entries there are no pages.
+    /// Removes an entry. Returns its object and whether pages were merged. Removing the last entry frees all
+    /// pages.
     pub(super) fn remove(&mut self, owner: &mut impl Owner, place: Place) -> (Option<Value>, bool) {
         let Some(object) = self.change(owner, place.page, |page| page.remove(place.index)) else {
             return (None, false);
@@ -303,7 +305,7 @@ impl Pages {
         (object, self.shrink(owner))
     }
 
-    /// Sets when an entry expires (0: never).
+    /// Sets an entry's expiry time, where 0 removes the TTL.
     pub(super) fn set_expire(
         &mut self,
         owner: &mut impl Owner,
@@ -333,12 +335,12 @@ impl Pages {
         Some(())
     }
 
-    /// Sets the record of use of an entry. The owner is not told, because the data stays the same.
+    /// Sets an entry's access metadata. The owner is not notified, because the data is unchanged.
     pub(super) fn set_access(&mut self, place: Place, access: u32) {
         self.change_unseen(place.page, |page| page.set_access(place.index, access));
     }
 
-    /// Changes how a page holds its data, and updates the totals. The owner is not told.
+    /// Changes a page's representation and updates the totals, without notifying the owner.
     #[inline]
     pub(super) fn change_unseen<R>(&mut self, page: usize, change: impl FnOnce(&mut Page) -> R) -> Option<R> {
         let page = self.list.get_mut(page)?;
@@ -371,7 +373,7 @@ impl Pages {
         self.list.push(moved);
     }
 
-    /// Merges two pages if pages are empty enough. Returns whether it did.
+    /// Merges two pages if the table is sparse enough. Returns whether it did.
     fn shrink(&mut self, owner: &mut impl Owner) -> bool {
         let pages = self.list.len();
         let few = self.len < pages * PAGE_ENTRIES / MERGE_FRACTION;
@@ -395,11 +397,11 @@ impl Pages {
         true
     }
 
-    /// Shows the page or pages at `cursor`, and returns the next cursor, or 0 at the end. An entry that exists during
-    /// the whole scan is shown, even if pages are split or merged between two calls.
+    /// Calls `show` for the page or pages at `cursor`. Returns the next cursor, or 0 at the end. An entry
+    /// that exists for the whole scan is always visited, even if pages are split or merged between calls.
     ///
-    /// The cursor counts with its bits reversed, as in Redis' `dictScan`. So pages that are split or merged between two
-    /// calls are either all before the cursor or all behind it.
+    /// The cursor is incremented in reverse bit order, as in Redis' `dictScan`. The pages involved in a split
+    /// or merge are therefore either all before the cursor or all after it.
     pub(super) fn scan(&self, cursor: u64, mut show: impl FnMut(&Page)) -> u64 {
         let level = self.level();
         let mask = (1_u64 << level) - 1;
@@ -414,7 +416,7 @@ impl Pages {
         (cursor | !mask).reverse_bits().wrapping_add(1).reverse_bits()
     }
 
-    /// Continues to compact the pages. Every entry keeps its place.
+    /// Resumes defragmenting the pages. Entry locations are preserved.
     pub(super) fn compact(&mut self, at: &mut Cursor, mover: &mut Mover<'_>) -> Progress {
         if at.page == 0 {
             mover.small(&mut self.list);

@@ -1,5 +1,5 @@
-//! Asks the processor to load memory into its caches. Unlike a read, the request does not wait for the memory, so many
-//! loads are under way at the same time.
+//! CPU cache prefetch hints. Unlike a read, a prefetch does not stall, so many loads can be in flight at
+//! once.
 #![cfg_attr(
     any(target_arch = "x86_64", target_arch = "aarch64"),
     expect(unsafe_code, reason = "one instruction, which reads nothing and cannot fault")
@@ -8,7 +8,7 @@
 /// The size of a cache line in bytes.
 const LINE: usize = 64;
 
-/// Requests all cache lines of a value or a slice.
+/// Prefetches all cache lines of a value or slice.
 #[inline(always)]
 pub(super) fn whole<T: ?Sized>(value: &T) {
     let (start, size) = (std::ptr::from_ref(value).cast::<u8>(), size_of_val(value));
@@ -21,7 +21,7 @@ pub(super) fn whole<T: ?Sized>(value: &T) {
     line(start.wrapping_add(last));
 }
 
-/// Requests the first `most` bytes, or all if there are fewer.
+/// Prefetches up to the first `most` bytes.
 #[inline(always)]
 pub(super) fn start(bytes: &[u8], most: usize) {
     whole(bytes.get(..most).unwrap_or(bytes));

@@ -1,25 +1,25 @@
-//! The sizes of slots over all databases. A slot belongs to one shard with its keys in every database.
+//! Slot sizes summed over all databases. A shard that owns a slot owns its keys in every database.
 
 use kv_core::slot::Slot;
 
 use super::Keyspace;
 
-/// Tells the sizes of many slots, at a cost that depends only on the databases that have keys.
+/// Answers size queries for many slots efficiently by skipping empty databases.
 #[derive(Debug)]
 pub struct SlotSizes<'a> {
     keyspace: &'a Keyspace,
     used: Vec<usize>,
-    /// The same for the hidden databases of an active-active site.
+    /// The non-empty hidden databases of an active-active site.
     hidden: Vec<usize>,
 }
 
 impl Keyspace {
-    /// The databases that have keys, ascending.
+    /// The non-empty databases, in ascending order.
     pub fn used_databases(&self) -> impl Iterator<Item = usize> {
         (0..self.databases()).filter(|db| self.len(*db) > 0)
     }
 
-    /// The sizes of slots over all databases.
+    /// Returns the slot sizes, summed over all databases.
     #[must_use]
     pub fn slot_sizes(&self) -> SlotSizes<'_> {
         let hidden = (self.databases()..self.stored_databases()).filter(|db| self.len(*db) > 0).collect();
@@ -28,7 +28,7 @@ impl Keyspace {
 }
 
 impl SlotSizes<'_> {
-    /// The databases that have keys in a slot, ascending.
+    /// The databases that have keys in a slot, in ascending order.
     pub fn databases(&self, slot: Slot) -> impl Iterator<Item = usize> {
         self.used.iter().copied().filter(move |db| self.keyspace.slot_len(*db, slot) > 0)
     }
@@ -39,7 +39,7 @@ impl SlotSizes<'_> {
         self.used.iter().map(|db| self.keyspace.slot_len(*db, slot)).sum()
     }
 
-    /// Bytes that the keys and values of a slot take, in memory and on disk.
+    /// Total size of a slot's keys and values in memory and on disk, in bytes.
     #[must_use]
     pub fn memory(&self, slot: Slot) -> usize {
         (self.used.iter().chain(&self.hidden))

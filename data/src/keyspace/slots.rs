@@ -1,10 +1,10 @@
-//! The set of slots that hold something.
+//! A bitmap for tracking non-empty slots.
 
 use kv_core::slot::{SLOT_COUNT, Slot};
 
 const WORDS: usize = SLOT_COUNT as usize / 64;
 
-/// A set of slots that finds the next member quickly.
+/// A set of slots with fast lookup of the next member.
 #[derive(Clone, Debug)]
 pub(super) struct SlotBitmap(Box<[u64; WORDS]>);
 
@@ -28,7 +28,7 @@ impl SlotBitmap {
         self.0.get(usize::from(slot) / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
 
-    /// The lowest member that is not below `from`.
+    /// Returns the first member at or after `from`.
     pub(super) fn next(&self, from: Slot) -> Option<Slot> {
         let first = usize::from(from) / 64;
         let mut mask = u64::MAX << (from % 64);

@@ -1,4 +1,4 @@
-//! The keys of one slot: [`Pages`], and a count of the keys that expire.
+//! The keys of one slot: a [`Pages`] table plus a count of the keys with a TTL.
 
 use foldhash::quality::RandomState;
 use kv_core::slot::Slot;
@@ -11,7 +11,7 @@ pub(super) use super::pages::{KeyHash, Place};
 use super::pages::{Owner, Pages};
 use super::value::Value;
 
-/// The observer that must see a page before it changes, and what it needs to know.
+/// The observer to notify before a page changes, with the context for the notification.
 pub(super) struct Watch<'a> {
     pub(super) db: usize,
     pub(super) slot: Slot,
@@ -40,12 +40,12 @@ impl Owner for Watch<'_> {
     }
 }
 
-/// What was removed from a table.
+/// An entry that was removed from a table.
 #[derive(Debug)]
 pub(super) struct Gone {
-    /// The value, if it was an object beside the page.
+    /// The value, if it was stored out of line.
     pub(super) object: Option<Value>,
-    /// When it would have expired; 0: never.
+    /// The expiry time, or 0 if the entry had no TTL.
     pub(super) expire_at: u64,
 }
 
@@ -53,9 +53,9 @@ pub(super) struct Gone {
 #[derive(Debug)]
 pub(super) struct SlotTable {
     pages: Pages,
-    /// How many entries have a time to live.
+    /// Number of entries with a TTL.
     pub(super) expiring: usize,
-    /// No entry expires before this.
+    /// A lower bound on the earliest expiry time.
     pub(super) soonest: u64,
 }
 
@@ -74,7 +74,7 @@ impl SlotTable {
         self.pages.len() == 0
     }
 
-    /// Bytes that it takes.
+    /// Memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         self.pages.memory()
     }
@@ -98,7 +98,7 @@ impl SlotTable {
         self.pages.iter()
     }
 
-    /// The entry with this index, or `None` if `index` is not below the number of entries.
+    /// Returns the entry at `index`, or `None` if the index is out of range.
     pub(super) fn nth(&self, mut index: usize) -> Option<EntryRef<'_>> {
         for page in self.pages() {
             if index < page.len() {
@@ -114,7 +114,7 @@ impl SlotTable {
         self.pages.find(hash, key)
     }
 
-    /// The hash table itself.
+    /// The underlying hash table.
     #[inline]
     pub(super) fn entries(&self) -> &Pages {
         &self.pages
@@ -130,7 +130,7 @@ impl SlotTable {
         self.pages.list().get(place.page)?.value(place.index)
     }
 
-    /// When an entry expires; 0: never.
+    /// An entry's expiry time, or 0 if it has no TTL.
     #[inline]
     pub(super) fn expire_at(&self, place: Place) -> u64 {
         if self.expiring == 0 { 0 } else { self.pages.expire_at(place) }
@@ -146,7 +146,7 @@ impl SlotTable {
         self.pages.change_object(watch, place, change)
     }
 
-    /// Sets the value of a key. `found` is the key's place if it exists.
+    /// Sets the value of a key. `found` is the key's location if it exists.
     pub(super) fn insert(
         &mut self,
         watch: &mut Watch<'_>,
@@ -185,14 +185,14 @@ impl SlotTable {
         let (object, merged) = self.pages.remove(watch, place);
         self.count_expiry(expire_at, 0);
         if merged && self.expiring > 0 {
-            // A search for expired keys may have passed the page to which entries moved. So the next search looks
-            // everywhere.
+            // Entries may have moved to a page that the expiry cycle has already passed, so force a full
+            // rescan of the slot.
             self.soonest = 0;
         }
         Some(Gone { object, expire_at })
     }
 
-    /// Sets when an entry expires (0: never). Returns when it expired before.
+    /// Sets an entry's expiry time, where 0 removes the TTL. Returns the previous expiry time.
     pub(super) fn set_expire(
         &mut self,
         watch: &mut Watch<'_>,
@@ -217,7 +217,7 @@ impl SlotTable {
         self.pages.set_dot(watch, place, key, dot);
     }
 
-    /// Sets the record of use of an entry. The observer is not told, because the data stays the same.
+    /// Sets an entry's access metadata. The observer is not notified, because the data is unchanged.
     pub(super) fn set_access(&mut self, place: Place, access: u32) {
         self.pages.set_access(place, access);
     }
@@ -227,7 +227,8 @@ impl SlotTable {
         self.pages.change_unseen(page, change)
     }
 
-    /// A random entry of a random page for which `only` is true. If the page has none, some pages behind it are tried.
+    /// Returns a random entry that satisfies `only` from a random page. If that page has no match, tries a
+    /// limited number of subsequent pages.
     pub(super) fn sample(
         &self,
         random: &mut fastrand::Rng,

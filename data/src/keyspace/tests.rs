@@ -261,7 +261,7 @@ fn encodings_of_strings() {
     assert_eq!(Value::string(&[b'a'; 45]).encoding(), "raw");
 }
 
-/// The settings of a property test whose cases are slow: it has all of them only with `KV_TEST_LONG`.
+/// Configuration for slow property tests. They run the full number of cases only if `KV_TEST_LONG` is set.
 pub(super) fn slow_cases() -> proptest::test_runner::Config {
     let cases = if std::env::var_os("KV_TEST_LONG").is_some() { 256 } else { 48 };
     proptest::test_runner::Config::with_cases(cases)
@@ -356,7 +356,7 @@ fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
     assert_eq!(pass(1000, false).2, 0);
     let ((one, whole, bytes), (many, sliced, _)) = (pass(usize::MAX, true), pass(1, true));
     assert!(one == 1 && many > 3000, "{many}");
-    // Each slice visits the few blocks again that lead to where it goes on.
+    // Each slice revisits the few blocks on the path to its resume position.
     assert!((whole..whole + 3 * many).contains(&sliced), "{whole} and {sliced} in {many} slices");
     // The indexes of expiring fields, 6 % of this data, are not counted as moved.
     assert!(bytes as usize > keyspace.used_memory() / 100 * 92, "{bytes} of {}", keyspace.used_memory());

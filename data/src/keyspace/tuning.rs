@@ -1,4 +1,4 @@
-//! The directives that only some commands on data depend on.
+//! Configuration directives that affect specific data commands.
 
 use super::value::bloom::Plan;
 use super::{ExpiryMode, Keyspace};
@@ -6,15 +6,15 @@ use super::{ExpiryMode, Keyspace};
 /// The directives that a keyspace keeps for its commands.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tuning {
-    /// `import-mode`: another server decides when keys are gone, so times in the past are stored.
+    /// `import-mode`: another server controls expiry, so expiry times in the past are stored as they are.
     pub imports: bool,
     /// `hll-sparse-max-bytes`: a longer HyperLogLog becomes dense.
     pub sparse_bytes: usize,
-    /// The properties of a Bloom filter that its command does not name.
+    /// Defaults for the Bloom filter parameters that a command does not specify.
     pub bloom: Plan,
-    /// `bf.bloom-use-random-seed`: each filter gets a seed of its own in place of that of `bloom`.
+    /// `bf.bloom-use-random-seed`: each filter gets a random seed instead of the seed in `bloom`.
     pub random_seeds: bool,
-    /// `bf.bloom-memory-usage-limit`: the most bytes of a filter.
+    /// `bf.bloom-memory-usage-limit`: the maximum size of a filter, in bytes.
     pub bloom_bytes: usize,
 }
 
@@ -31,20 +31,20 @@ impl Default for Tuning {
 }
 
 impl Keyspace {
-    /// The present directives.
+    /// The current directives.
     #[inline]
     #[must_use]
     pub fn tuning(&self) -> &Tuning {
         &self.tuning
     }
 
-    /// Sets the directives for the next commands.
+    /// Sets the directives for subsequent commands.
     pub fn tune(&mut self, tuning: Tuning) {
         self.tuning = tuning;
     }
 
-    /// Whether a key or a field that gets this time (0: never) is removed at once. Otherwise the time is stored, even
-    /// if it is over: the master, the file or the source of an import has the removal.
+    /// Whether setting this expiry time (0 for none) removes a key or field immediately. If not, even a past
+    /// time is stored, because the master, the file or the import source will supply the removal.
     #[inline]
     #[must_use]
     pub fn is_past(&self, time: u64, now: u64) -> bool {

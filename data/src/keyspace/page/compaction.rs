@@ -1,11 +1,11 @@
-//! Compacts a page and its objects.
+//! Defragments a page and its objects.
 
 use super::{GROUP, LANES, Object, Page, size_class};
 use crate::keyspace::compaction::{Cursor, Mover, Progress, Within};
 use crate::keyspace::value::Value;
 
 impl Page {
-    /// Continues at the object that `at` names. Every entry keeps its index.
+    /// Resumes defragmentation at the object that `at` points to. Entry indices are preserved.
     pub(in crate::keyspace) fn compact(&mut self, at: &mut Cursor, mover: &mut Mover<'_>) -> Progress {
         if at.object == 0 && at.within == Within::default() {
             self.compact_own(mover);
@@ -24,7 +24,7 @@ impl Page {
         Progress::Continue(())
     }
 
-    /// Compacts the blocks of the page itself.
+    /// Defragments the page's own allocations.
     fn compact_own(&mut self, mover: &mut Mover<'_>) {
         let (size, needed) = (self.bytes.len(), self.live_bytes() + self.len().div_ceil(LANES) * GROUP);
         if self.garbage as usize * 32 > size && size_class(needed) < size {
@@ -41,7 +41,7 @@ impl Page {
 }
 
 impl Object {
-    #[expect(clippy::replace_box, reason = "a new block is the purpose")]
+    #[expect(clippy::replace_box, reason = "reallocating is the intent")]
     fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         if let Self::Keyed(keyed) = self {
             mover.slice(&mut keyed.0);

@@ -1,5 +1,5 @@
-//! Changes of an entry where it is. If the entry becomes longer, the entries behind it move; if it becomes shorter, its end
-//! becomes garbage. Every entry keeps its index.
+//! In-place changes to entries. When an entry grows, the following entries are shifted. When it shrinks, its
+//! tail becomes garbage. Entry indices are preserved.
 
 use kv_crdt::Dot;
 
@@ -8,9 +8,8 @@ use crate::keyspace::active::StringEntry;
 use crate::keyspace::entry::{Head, Meta, STRING_MAX};
 
 impl Page {
-    /// Replaces a string by another one where the entry is. Returns false, and changes nothing, if one of both values
-    /// belongs beside the page.
-    /// Fails if the page would be too large.
+    /// Replaces a string in place. Returns false and changes nothing if the old or the new value is stored
+    /// out of line. Fails if the page would become too large.
     #[inline]
     pub(in crate::keyspace) fn overwrite(
         &mut self,
@@ -33,8 +32,8 @@ impl Page {
         Ok(true)
     }
 
-    /// Like [`Page::overwrite`], if nothing moves: the new entry has the size of the old one, and does not expire sooner. Otherwise it
-    /// returns false, and changes nothing.
+    /// Fast path of [`Page::overwrite`] for a new entry that has the same size as the old one and does not
+    /// expire sooner. Otherwise returns false and changes nothing.
     #[inline]
     pub(in crate::keyspace) fn refill(&mut self, index: usize, key: &[u8], bytes: &[u8], meta: Meta) -> bool {
         let mut fill = || {
@@ -58,8 +57,8 @@ impl Page {
         fill().is_some()
     }
 
-    /// Overwrites a string from `offset` on, like `SETRANGE`. Returns false, and changes nothing, if the value is
-    /// beside the page or would no longer fit into it.
+    /// Overwrites a string starting at `offset`, like `SETRANGE`. Returns false and changes nothing if the
+    /// value is stored out of line or would no longer fit inline.
     pub(in crate::keyspace) fn patch(&mut self, index: usize, offset: usize, bytes: &[u8]) -> bool {
         let Some(old) = self.head(index).filter(Head::is_string) else { return false };
         let (before, end) = (old.entry_len() - old.len() - old.key_len(), offset + bytes.len());
@@ -79,19 +78,19 @@ impl Page {
         self.reshape(index, (&old, &new), fill).is_ok()
     }
 
-    /// Sets when an entry expires (0: never).
-    /// Fails if the page would be too large.
+    /// Sets an entry's expiry time, where 0 removes the TTL. Fails if the page would become too large.
     pub(in crate::keyspace) fn set_expire(&mut self, index: usize, expire_at: u64) -> Result<(), Full> {
         self.change_head(index, |head| head.expiring(expire_at))
     }
 
-    /// Sets the record of use of an entry. Returns `None` if there is no room for a first record.
+    /// Sets an entry's access metadata. Returns `None` if the entry has none yet and there is no space to add
+    /// it.
     pub(in crate::keyspace) fn set_access(&mut self, index: usize, access: u32) -> Option<()> {
         self.change_head(index, |head| head.accessed(access)).ok()
     }
 
-    /// Gives an entry a dot, or takes it away. A string that is overwritten in its page keeps its dot; other new values have none.
-    /// Fails if the page would be too large.
+    /// Sets or clears an entry's dot. An inline string keeps its dot when overwritten in place; other new
+    /// values start without one. Fails if the page would become too large.
     pub(in crate::keyspace) fn set_dot(&mut self, index: usize, dot: Option<Dot>) -> Result<(), Full> {
         self.change_head(index, |head| head.dotted(dot.is_some()))?;
         if let Some((dot, offset)) = dot.zip(self.offset(index)) {
@@ -100,7 +99,8 @@ impl Page {
         Ok(())
     }
 
-    /// The entry at any index, if there is one, and it is a string. For one in the page this is faster than [`Page::entry`].
+    /// Returns the entry at `index` if it exists and is a string. For inline strings, this is faster than
+    /// [`Page::entry`].
     #[inline(always)]
     pub(in crate::keyspace) fn string_entry(&self, index: usize) -> Option<StringEntry<'_>> {
         let tail = self.tail(index).filter(|_| index < self.len())?;
@@ -113,7 +113,8 @@ impl Page {
         Some(StringEntry { key, bytes, expire_at: head.meta.expire_at, dot })
     }
 
-    /// Like [`Page::set_dot`], if nothing moves: the entry has a dot. Otherwise it returns false, and changes nothing.
+    /// Fast path of [`Page::set_dot`] for an entry that already has a dot. Otherwise returns false and
+    /// changes nothing.
     #[inline]
     pub(in crate::keyspace) fn replace_dot(&mut self, index: usize, dot: Dot) -> bool {
         let is_dotted =
@@ -123,7 +124,7 @@ impl Page {
         true
     }
 
-    /// Gives an entry another head for the same key and value.
+    /// Replaces an entry's header, keeping its key and value.
     pub(super) fn change_head(
         &mut self,
         index: usize,
@@ -139,7 +140,8 @@ impl Page {
         })
     }
 
-    /// Replaces the head of an entry. `fill` gets the entry's bytes: as many as the longer of both forms has.
+    /// Resizes an entry for a new header. `fill` receives the entry's bytes, sized to the longer of the old
+    /// and new layouts.
     #[inline]
     pub(super) fn reshape(
         &mut self,
@@ -160,15 +162,15 @@ impl Page {
         Ok(())
     }
 
-    /// The bytes of an entry and of the garbage behind it.
+    /// The size of an entry plus the garbage that follows it, in bytes.
     fn extent(&self, index: usize) -> Option<usize> {
         let own = self.offset(index)?;
         let behind = (0..self.len()).filter_map(|other| self.offset(other)).filter(|offset| *offset > own);
         Some(behind.min().unwrap_or(self.used as usize) - own)
     }
 
-    /// Lets an entry of `len` bytes have `more` bytes at its end. It takes the garbage there, or else the entries behind it move.
-    /// The caller then writes a head with the new length.
+    /// Extends an entry of `len` bytes by `more` bytes, reusing trailing garbage if possible and shifting the
+    /// following entries otherwise. The caller must then write a header with the new length.
     fn lengthen(&mut self, index: usize, len: usize, more: usize) -> Result<(), Full> {
         if self.garbage as usize >= more && self.extent(index).is_some_and(|extent| extent >= len + more) {
             self.garbage -= more as u32;

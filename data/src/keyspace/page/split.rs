@@ -1,4 +1,4 @@
-//! Divides entries among pages that are made to their size, and joins pages.
+//! Splits and merges pages, and allocates pages sized for their entries.
 
 use std::ops::AddAssign;
 
@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::{Full, GROUP, LANES, Objects, PAGE_MAX, Page, size_class};
 use crate::keyspace::entry::{Head, KEY_MAX, Meta, STRING_MAX};
 
-/// What some entries need of a page.
+/// The page space that a set of entries needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::keyspace) struct Room {
     entries: usize,
@@ -16,7 +16,7 @@ pub(in crate::keyspace) struct Room {
 }
 
 impl Room {
-    /// For one entry.
+    /// The space needed for one entry.
     #[inline]
     pub(in crate::keyspace) fn of(head: &Head) -> Self {
         Self { entries: 1, bytes: head.entry_len(), objects: usize::from(head.object_index().is_some()) }
@@ -37,7 +37,7 @@ impl AddAssign for Room {
 }
 
 impl Page {
-    /// Like [`Page::new`], with this room.
+    /// Like [`Page::new`], but preallocates the given space.
     pub(in crate::keyspace) fn with_room(version: u32, Room { entries, bytes, objects }: Room) -> Self {
         let mut page = Self::new(version);
         if objects > 0 {
@@ -45,14 +45,15 @@ impl Page {
             page.objects = Some(Box::new(Objects { list, ..Objects::default() }));
         }
         if entries > 0 {
-            // A new entry asks for room for wide lengths, which it may not need.
+            // Adding an entry reserves 2 extra bytes for wide lengths, even if it does not need them.
             let capacity = (bytes + 2 + entries.div_ceil(LANES) * GROUP).min(PAGE_MAX);
             page.bytes = vec![0; size_class(capacity)].into_boxed_slice();
         }
         page
     }
 
-    /// Adds a string, and returns the bytes of its entry. `None`, and nothing changes, if the key exists or the free space does not take it.
+    /// Inserts a string and returns the size of its entry. Returns `None` and changes nothing if the key
+    /// exists or the entry does not fit in the free space.
     #[inline]
     pub(in crate::keyspace) fn fill(
         &mut self,
@@ -92,7 +93,7 @@ impl Page {
         Ok(())
     }
 
-    /// Moves entries to a new page, which is returned: those for whose keys `leaves` is true.
+    /// Moves the entries whose keys satisfy `leaves` to a new page, and returns that page.
     pub(in crate::keyspace) fn split(&mut self, leaves: impl Fn(&[u8]) -> bool) -> Self {
         let chosen: Vec<bool> = (0..self.len()).map(|index| self.key(index).is_some_and(&leaves)).collect();
         let mut rooms = [Room::default(); 2];
@@ -113,8 +114,8 @@ impl Page {
         left
     }
 
-    /// Takes over all entries of another page.
-    /// Fails if this page would be too large. Then no entry is moved.
+    /// Moves all entries of `other` into this page. Fails without moving anything if this page would become
+    /// too large.
     pub(in crate::keyspace) fn merge(&mut self, mut other: Self) -> Result<(), (Full, Self)> {
         let both = self.live_bytes() + other.live_bytes() + 4 * (self.len() + other.len() + LANES);
         if both > PAGE_MAX / 2 {

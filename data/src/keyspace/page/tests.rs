@@ -47,7 +47,7 @@ enum Step {
 }
 
 fn key(name: u8) -> Vec<u8> {
-    // One key in ten is too long for a page.
+    // One key in ten is too long to store inline.
     vec![name; if name.is_multiple_of(10) { KEY_MAX + 1 } else { usize::from(name % 7) + 1 }]
 }
 

@@ -1,4 +1,4 @@
-//! Changes between an entry that has its value and one that has only a stub. Every entry keeps its index.
+//! Switches entries between holding a value and holding only a stub. Entry indices are preserved.
 
 use kv_disk::Locator;
 
@@ -8,14 +8,14 @@ use crate::keyspace::prefetch;
 use crate::keyspace::tier::Stub;
 use crate::keyspace::value::Value;
 
-/// Where the value of an entry is.
+/// Where an entry's value is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::keyspace) enum Residence {
     /// Only in memory.
     Dirty,
-    /// In memory, and unchanged in this record.
+    /// In memory, with an up-to-date copy in this disk record.
     Clean(Locator),
-    /// Only in this record.
+    /// Only in this disk record.
     Cold(Locator),
 }
 
@@ -41,20 +41,20 @@ impl Page {
         found().unwrap_or(Residence::Dirty)
     }
 
-    /// Whether the value of an entry is only on disk. This reads less than [`Page::residence`].
+    /// Whether an entry's value is only on disk. Cheaper than [`Page::residence`].
     #[inline]
     pub(in crate::keyspace) fn is_cold(&self, index: usize) -> bool {
         self.tail(index).and_then(<[u8]>::first).is_some_and(|flags| Head::says_cold(*flags))
     }
 
-    /// Begins to load the entries into the processor's caches.
+    /// Prefetches all entries into the CPU cache.
     #[inline]
     pub(in crate::keyspace) fn warm_whole(&self) {
         prefetch::whole(&*self.bytes);
         self.objects.as_deref().into_iter().for_each(prefetch::whole);
     }
 
-    /// The stub of an entry whose value has a record.
+    /// Returns an entry's stub if its value has a disk record.
     pub(in crate::keyspace) fn stub(&self, index: usize) -> Option<Stub> {
         match self.residence(index) {
             Residence::Dirty => None,
@@ -65,8 +65,8 @@ impl Page {
         }
     }
 
-    /// Puts a stub in the place of an entry's value, and returns the entry's object. `None`, and no change, if the page has no
-    /// room or the key is in the object.
+    /// Replaces an entry's value with a stub and returns the entry's object. Returns `None` and changes
+    /// nothing if the page is full or the key is stored in the object.
     pub(in crate::keyspace) fn set_stub(&mut self, index: usize, stub: Stub) -> Option<Option<Value>> {
         let (old, bytes) = (self.head(index).filter(|head| !head.is_key_in_object())?, stub.to_bytes());
         self.set_content(index, &old, old.cold(bytes.len()), &bytes)?;
@@ -75,7 +75,7 @@ impl Page {
         )
     }
 
-    /// Gives a cold entry the value of its record.
+    /// Installs the value loaded from a cold entry's record.
     pub(in crate::keyspace) fn set_clean(
         &mut self,
         index: usize,
@@ -93,7 +93,8 @@ impl Page {
         self.is_cold(index) && self.head(index).is_some_and(|head| head.entry_len() >= len)
     }
 
-    /// Gives a cold entry a new value where it is, which must [have the room](Page::is_stub_of). Its next stub then finds that room again.
+    /// Replaces a cold entry's stub with a new value, in place. The stub must be [large
+    /// enough](Page::is_stub_of). The entry's next stub can then reuse the same space.
     pub(in crate::keyspace) fn replace_stub(
         &mut self,
         index: usize,
@@ -106,7 +107,7 @@ impl Page {
         self.set_content(index, &old, Head::object(Some(key), object as u16, meta), &[])
     }
 
-    /// Gives a clean value another record, or none.
+    /// Replaces or clears the disk record of a clean value.
     pub(in crate::keyspace) fn set_record(&mut self, index: usize, locator: Option<Locator>) -> Option<()> {
         let object = self.head(index)?.object_index()?;
         let objects = self.objects.as_deref_mut()?;
@@ -121,7 +122,7 @@ impl Page {
         Some(())
     }
 
-    /// Replaces the head of an entry, and the bytes behind its key.
+    /// Replaces an entry's header and the bytes that follow its key.
     fn set_content(&mut self, index: usize, old: &Head, new: Head, content: &[u8]) -> Option<()> {
         let fill = |entry: &mut [u8]| {
             entry.copy_within(old.len()..old.len() + old.key_len(), new.len());
@@ -131,9 +132,9 @@ impl Page {
         self.reshape(index, (old, &new), fill).ok()
     }
 
-    /// Shortens the list of objects if half of it is vacant.
+    /// Shrinks the object list if at least half of it is vacant.
     pub(in crate::keyspace) fn pack_objects(&mut self) {
-        // An index of one byte never makes an entry longer, so no change of a head can fail.
+        // A one-byte index never makes an entry longer, so the header updates cannot fail.
         let is_sparse = |objects: &mut Box<Objects>| {
             objects.vacant * 2 >= objects.list.len() && objects.list.len() - objects.vacant <= 0xff
         };

@@ -1,4 +1,5 @@
-//! Every change of an entry's record passes here, so that the log and the totals count each reference once.
+//! Accounting for disk records. Every change to an entry's record goes through this module, so that the value
+//! log and the totals count each reference exactly once.
 
 use std::sync::Arc;
 
@@ -14,14 +15,14 @@ use crate::keyspace::table::{Gone, Place};
 use crate::keyspace::value::Value;
 use crate::keyspace::value::parted::Parted;
 
-/// The records of one database.
+/// Disk record accounting for one database.
 #[derive(Debug)]
 pub(in crate::keyspace) struct Accounts {
     store: Arc<Store>,
     pub(super) totals: Cold,
-    /// The bytes of the collections in parts, wherever they are.
+    /// Total size of the chunked collections, whether in memory or on disk.
     pub(super) part_bytes: usize,
-    /// For each slot, these and the bytes of its cold values.
+    /// Per-slot size of chunked collections and cold values, in bytes.
     slots: Box<[usize]>,
 }
 
@@ -33,7 +34,8 @@ impl Accounts {
         }
     }
 
-    /// An entry's value is elsewhere now. A new record comes with its reference.
+    /// Records that an entry's value has changed residence. The caller must already hold a reference to any
+    /// new record.
     fn note(&mut self, slot: Slot, before: Residence, after: Residence) {
         for (residence, sign) in [(before, -1), (after, 1)] {
             let add = |total: &mut usize, count: usize| {
@@ -59,7 +61,7 @@ impl Accounts {
 }
 
 impl Db {
-    /// The bytes of the values of a slot that are only on disk, or in parts.
+    /// Total size of a slot's cold values and chunked collections, in bytes.
     pub(in crate::keyspace) fn cold_bytes(&self, slot: Slot) -> usize {
         self.accounts
             .as_ref()
@@ -76,7 +78,8 @@ impl Db {
         self.page(slot, place).map_or(Residence::Dirty, |page| page.residence(place.index))
     }
 
-    /// Changes where the value of an entry is. A record that the entry gets must have a reference for it.
+    /// Changes where an entry's value is stored. If the entry gets a new record, the caller must already have
+    /// taken a reference for it.
     pub(super) fn change_residence<R>(
         &mut self,
         store: &Arc<Store>,
@@ -98,7 +101,8 @@ impl Db {
         })
     }
 
-    /// Counts the value at a place if it is in parts; with a `sign` of -1 it no longer counts. Called around each change.
+    /// If the value at `place` is chunked, adds it to the totals, or subtracts it if `sign` is -1. Called
+    /// before and after each change.
     #[inline(never)]
     pub(in crate::keyspace) fn count_parts(&mut self, slot: Slot, place: Place, sign: isize) {
         let bytes = self.slot(slot).and_then(|table| table.object(place)?.parted()).map(Parted::bytes);
@@ -108,13 +112,14 @@ impl Db {
             .for_each(|(accounts, bytes)| accounts.count_parts(slot, bytes, sign));
     }
 
-    /// Counts a collection in parts that is about to be inserted.
+    /// Accounts for a chunked collection that is about to be inserted.
     #[cold]
     pub(in crate::keyspace) fn count_new_parts(&mut self, slot: Slot, parted: &Parted) {
         self.accounts_for(parted.parts().store()).count_parts(slot, parted.bytes(), 1);
     }
 
-    /// Puts the collection at a place into parts, and returns its earlier form. No observer is told.
+    /// Converts the collection at `place` to chunks and returns its previous representation. Observers are
+    /// not notified.
     pub(super) fn put_in_parts(&mut self, parts: &Arc<Parts>, slot: Slot, place: Place) -> Option<Value> {
         self.accounts_for(parts.store());
         self.make_dirty(slot, place);
@@ -125,14 +130,14 @@ impl Db {
         Some(old)
     }
 
-    /// Called before the value at a place is replaced or removed.
+    /// Releases the disk record of the value at `place`. Called before the value is replaced or removed.
     #[cold]
     pub(in crate::keyspace) fn give_up_record(&mut self, slot: Slot, place: Place) {
         let before = self.residence(slot, place);
         self.accounts.iter_mut().for_each(|accounts| accounts.note(slot, before, Residence::Dirty));
     }
 
-    /// Called before the value at a place changes, so that its record no longer fits it.
+    /// Marks the value at `place` as dirty. Called before a change that makes its disk record stale.
     #[cold]
     pub(in crate::keyspace) fn make_dirty(&mut self, slot: Slot, place: Place) {
         if let Residence::Clean(_) = self.residence(slot, place) {
@@ -141,7 +146,8 @@ impl Db {
         }
     }
 
-    /// Sets a key to a value on disk, whose record must have a reference for it. Returns the value that was replaced.
+    /// Sets a key to a cold value and returns the previous value. The caller must already have taken a
+    /// reference to the record.
     pub(in crate::keyspace) fn insert_cold(
         &mut self,
         (seen, store): (Seen<'_>, &Arc<Store>),
@@ -151,7 +157,7 @@ impl Db {
         meta: Meta,
     ) -> Option<Gone> {
         let found = self.place(address, key).map(|(place, _)| place);
-        // A string of the same length makes room for the stub.
+        // Insert a placeholder string of the same length to reserve space for the stub.
         let gone = self.insert(seen, address, found, key, NewValue::string(&stub.to_bytes()), meta);
         let (place, _) = self.place(address, key)?;
         self.change_residence(store, address.slot, place, |page| page.set_stub(place.index, stub));

@@ -1,4 +1,4 @@
-//! Brings values from the disk into memory: at once, or by another thread.
+//! Loads values from disk into memory, either synchronously or on another thread.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::keyspace::value::Value;
 use crate::keyspace::{At, EntryRef, Keyspace, Usage};
 use crate::rdb::record;
 
-/// The read of one value or part, for any thread.
+/// A pending read of one value or chunk. It can run on any thread.
 #[derive(Debug)]
 pub struct Fetch {
     pin: Pin,
@@ -23,9 +23,9 @@ pub struct Fetch {
 
 #[derive(Clone, Copy, Debug)]
 enum Owner {
-    /// The key in this database.
+    /// A key in the given database.
     Key(usize),
-    /// This slot of the parts.
+    /// The chunk in the given slot of the chunk table.
     Part(u32),
 }
 
@@ -53,12 +53,12 @@ impl Fetch {
         self.locator
     }
 
-    /// Lets the disk begin with the read, and does not wait for it.
+    /// Starts readahead for the record without blocking.
     pub fn announce(&self) {
         self.pin.store().will_read(self.locator);
     }
 
-    /// Reads it.
+    /// Performs the read.
     #[must_use]
     pub fn run(self) -> Fetched {
         let (store, key) = (self.pin.store(), &self.key);
@@ -89,8 +89,8 @@ fn read(store: &Store, key: &[u8], locator: Locator) -> Result<Value, Unreadable
 }
 
 impl Keyspace {
-    /// Brings the value of a key into memory, and waits for the disk if it must. Returns whether it did; `None` if there is no such
-    /// key.
+    /// Loads a key's value into memory, blocking on the disk if necessary. Returns whether a disk read was
+    /// needed, or `None` if the key does not exist.
     ///
     /// # Errors
     /// If the value cannot be read.
@@ -103,7 +103,7 @@ impl Keyspace {
         Ok(Some(true))
     }
 
-    /// Reads the value of a cold entry, and leaves the entry as it is. `None` if the entry has its value.
+    /// Reads a cold entry's value without changing the entry. Returns `None` if the entry is not cold.
     ///
     /// # Errors
     /// If the value cannot be read.
@@ -111,7 +111,7 @@ impl Keyspace {
         entry.stub().zip(self.store()).map(|(stub, store)| read(store, entry.key, stub.locator)).transpose()
     }
 
-    /// Calls `show` with an entry that has its value. A cold one is read for that, and stays cold.
+    /// Calls `show` with the entry and its value. A cold value is read temporarily, and the entry stays cold.
     ///
     /// # Errors
     /// If the value cannot be read.
@@ -120,7 +120,7 @@ impl Keyspace {
         entry: &EntryRef<'_>,
         show: impl FnOnce(&EntryRef<'_>) -> R,
     ) -> Result<R, Unreadable> {
-        // What is borrowed from parts goes with their copy.
+        // Read from a copy, so that any borrowed chunks are released when the copy is dropped.
         let copy = || entry.value.is_in_parts().then(|| entry.value.to_value());
         match self.read_cold(entry)?.or_else(copy) {
             Some(value) => checked(entry.key, value.parted(), || show(&entry.with_value(&value))),
@@ -128,14 +128,14 @@ impl Keyspace {
         }
     }
 
-    /// Prepares to read the record of a cold key. [`Keyspace::accept`] takes the result.
+    /// Prepares a read of a cold key's record. Pass the result to [`Keyspace::accept`].
     #[must_use]
     pub fn fetch(&self, db: usize, key: &[u8], locator: Locator) -> Option<Fetch> {
         Some(Fetch { pin: self.store()?.pin(), of: Owner::Key(db), key: key.into(), locator })
     }
 
-    /// Brings a value that was read into memory, unless its key has changed meanwhile. It counts as used at `now`, so that it stays
-    /// until its command has run.
+    /// Installs a fetched value, unless its key has changed in the meantime. The value is marked as accessed
+    /// at `now`, so that it stays in memory until its command has run.
     ///
     /// # Errors
     /// If the value could not be read.
@@ -164,7 +164,7 @@ impl Keyspace {
         db.change_residence(store, address.slot, place, |page| page.set_clean(place.index, locator, value))
     }
 
-    /// Sets a key of a snapshot that names its record. Returns false if there is no such record.
+    /// Loads a snapshot key that refers to a disk record. Returns false if the record does not exist.
     pub(crate) fn load_cold(
         &mut self,
         at: At,
@@ -182,8 +182,8 @@ impl Keyspace {
         true
     }
 
-    /// Works towards a keyspace without records: the clean values of the next page give theirs up, and `cold` gets its cold keys.
-    /// Returns the number of its entries.
+    /// Performs one step of moving the keyspace off the disk. Releases the records of the next page's clean
+    /// values and passes its cold keys to `cold`. Returns the number of entries in the page.
     pub fn leave_disk(&mut self, hand: &mut Hand, mut cold: impl FnMut(usize, &[u8], Locator)) -> usize {
         let Some((at, page)) = self.next_page(hand) else { return 0 };
         let len = page.len();
@@ -198,7 +198,8 @@ impl Keyspace {
         len
     }
 
-    /// The cold hashes that [`Keyspace::expire_fields`] has met since the last call. Their fields expire once they are loaded.
+    /// Returns the cold hashes that [`Keyspace::expire_fields`] has encountered since the last call. Their
+    /// fields can only expire once they are loaded.
     pub fn take_wanted(&mut self) -> Vec<(usize, Box<[u8]>)> {
         std::mem::take(&mut self.wanted)
     }

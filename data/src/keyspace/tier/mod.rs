@@ -1,8 +1,13 @@
-//! Values on disk. Keys stay in their pages, and a *cold* one has a [`Stub`] in the place of its value.
+//! Tiered storage: spills values to disk. Keys stay in their pages, and a *cold* key holds a [`Stub`] instead
+//! of its value.
 //!
-//! A value that was read is *clean* until it changes: it keeps its record, so it can leave memory without a write. None of these
-//! changes alters data, so no observer or watcher is told. The caller [loads](Keyspace::load_value) the values that a command needs
-//! before it runs; to all other code a cold value has the wrong type. A large collection is never cold, but [in parts](parting).
+//! A value loaded from disk is *clean* until it is modified: it keeps its disk record, so it can be dropped
+//! from memory without a write. Spilling and loading do not change the data, so observers and watchers are
+//! not notified.
+//!
+//! The caller must [load](Keyspace::load_value) the values that a command needs before running it; all other
+//! code sees a cold value as having the wrong type. A large collection never becomes cold as a whole, but is
+//! [split into chunks](parting), called *parts* in identifiers.
 
 mod accounts;
 mod loading;
@@ -33,12 +38,12 @@ pub use super::value::parted::Parts;
 use super::{Keyspace, Page, ValueRef};
 use crate::command::CommandError;
 
-/// What a cold entry has in the place of its value.
+/// Stored in a cold entry instead of the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stub {
-    /// Where the value is.
+    /// The value's location on disk.
     pub locator: Locator,
-    /// When the first field of a hash expires; 0 if none does.
+    /// The earliest field expiry time of a hash, or 0 if no field expires.
     pub(crate) first_expiry: u64,
 }
 
@@ -62,7 +67,7 @@ impl Stub {
     }
 }
 
-/// What a cold entry shows as its value.
+/// The placeholder value that a cold entry exposes.
 #[cold]
 pub(super) fn placeholder() -> ValueRef<'static> {
     static EMPTY: LazyLock<Bloom> = LazyLock::new(Bloom::default);
@@ -89,31 +94,33 @@ impl From<Unreadable> for CommandError {
     }
 }
 
-/// The disk of a keyspace.
+/// The disk tier of a keyspace.
 #[derive(Clone, Debug)]
 pub struct Tier {
-    /// The log of values.
+    /// The value log.
     pub store: Arc<Store>,
-    /// The bytes of memory that the data may take while a snapshot is loaded; `None` if no value should go to the disk then.
+    /// Memory budget for the data while a snapshot is loading, in bytes. `None` disables spilling during the
+    /// load.
     pub budget: Option<usize>,
-    /// The parts of collections. All keyspaces with this store share them.
+    /// The chunk table, shared by all keyspaces that use this store.
     pub parts: Arc<Parts>,
 }
 
-/// Totals of the values that have a record.
+/// Totals for the values that have a disk record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cold {
-    /// The keys whose values are only on disk.
+    /// Number of keys whose values are only on disk.
     pub keys: usize,
-    /// The keys whose values are in parts.
+    /// Number of keys whose values are chunked.
     pub in_parts: usize,
-    /// The bytes of their records, and of the parts that are only on disk.
+    /// Size of the values and chunks that are only on disk, in bytes.
     pub bytes: usize,
-    /// The bytes of the records whose values are in memory, too.
+    /// Size of the records whose values are also in memory, in bytes.
     pub clean_bytes: usize,
 }
 
-/// A position in a pass over all pages. The data may change meanwhile; the pass may then miss a key or meet it twice.
+/// A clock hand: the position of a sweep over all pages. If the data changes during a sweep, a key may be
+/// missed or visited twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hand {
     db: usize,
@@ -122,25 +129,25 @@ pub struct Hand {
 }
 
 impl Keyspace {
-    /// Gives the keyspace a disk. Values that are on another one stay there, so it must always be the same store.
+    /// Attaches a disk tier. Every call must use the same store, because values are not moved between stores.
     pub fn set_tier(&mut self, tier: Tier) {
         tier.parts.set_budget(tier.budget);
         self.tier = Some(tier);
     }
 
-    /// The disk, if there is one.
+    /// The disk tier, if any.
     #[must_use]
     pub fn tier(&self) -> Option<&Tier> {
         self.tier.as_ref()
     }
 
-    /// The log of values, if there is one.
+    /// The value log, if any.
     #[must_use]
     pub fn store(&self) -> Option<&Arc<Store>> {
         self.tier.as_ref().map(|tier| &tier.store)
     }
 
-    /// Totals of the values that have a record.
+    /// Totals for the values that have a disk record.
     #[must_use]
     pub fn cold(&self) -> Cold {
         let all = self.dbs.iter().flatten().filter_map(|db| db.accounts.as_ref());
@@ -155,20 +162,21 @@ impl Keyspace {
         })
     }
 
-    /// Whether any value is only on disk, or in parts.
+    /// Whether any value is cold or chunked.
     #[must_use]
     pub fn uses_disk(&self) -> bool {
         let mut all = self.dbs.iter().flatten().filter_map(|db| db.accounts.as_ref());
         all.any(|accounts| accounts.totals.keys + accounts.totals.in_parts > 0)
     }
 
-    /// The bytes that keys and values take, in memory and on disk together.
+    /// Total size of keys and values in memory and on disk, in bytes.
     #[must_use]
     pub fn data_bytes(&self) -> usize {
         self.used_memory() + self.tier.as_ref().map_or(0, |_| self.cold().bytes)
     }
 
-    /// The page at the hand or behind it, and its position. The hand moves on. `None` at the end, from where it begins again.
+    /// Returns the first page at or after the hand, with its position, and advances the hand. At the end,
+    /// returns `None` and resets the hand.
     fn next_page(&self, hand: &mut Hand) -> Option<(Hand, &Page)> {
         while hand.db < self.dbs.len() {
             match self.db(hand.db).and_then(|db| Some((db, db.next_occupied(hand.slot)?))) {

@@ -1,7 +1,8 @@
-//! When a collection is put into parts, and what a command does if one of them cannot be read.
+//! Decides when a collection is split into chunks, and handles chunk read failures during commands.
 //!
-//! Which parts a command needs is known only while it runs. So it reads them itself, and finds no elements in one that fails. From
-//! then on it can change nothing, the change that it is in is taken back, and [`Keyspace::end_command`] replaces its reply.
+//! The chunks that a command needs are only known while it runs, so it reads them on demand, and an
+//! unreadable chunk appears empty. After such a failure, the change in progress is rolled back, further
+//! changes are rejected, and [`Keyspace::end_command`] replaces the reply with an error.
 
 use std::sync::Arc;
 
@@ -16,21 +17,22 @@ use crate::keyspace::value::Value;
 use crate::keyspace::value::parted::Parted;
 use crate::keyspace::{Keyspace, ValueRef, WrongType};
 
-/// A collection goes into parts when it grows beyond this, or beyond this part of the memory. Later that would take too long.
+/// A collection is split into chunks when it exceeds `GROWN` bytes or 1/`GROWN_PART` of the memory budget.
+/// Converting a larger collection would take too long.
 const GROWN: usize = 8 << 20;
 const GROWN_PART: usize = 16;
-/// A collection with more bytes goes into parts when it has to leave memory.
+/// A collection larger than this is split into chunks when it is spilled.
 pub(super) const IDLE: usize = 256 * 1024;
 
-/// The command that runs.
+/// State of the running command.
 #[derive(Debug)]
 pub(in crate::keyspace) struct Running {
-    /// [`Parts::failures`] at its beginning.
+    /// The value of [`Parts::failures`] when the command started.
     failures: u64,
     error: Option<Box<Unreadable>>,
 }
 
-/// Runs `read`, which may read parts of the collection of a key.
+/// Runs `read`, and fails if it could not read a chunk of the key's collection.
 pub(crate) fn checked<R>(
     key: &[u8],
     parted: Option<&Parted>,
@@ -49,7 +51,7 @@ impl Keyspace {
         self.tier.as_ref().map(|tier| &tier.parts)
     }
 
-    /// Whether a value should not stay whole.
+    /// Whether a value is large enough to be split into chunks.
     pub(crate) fn has_outgrown(&self, value: &Value) -> bool {
         let Some((tier, budget)) = self.tier.as_ref().and_then(|tier| Some((tier, tier.budget?))) else {
             return false;
@@ -58,7 +60,7 @@ impl Keyspace {
         value.memory() > most && ValueRef::from(value).can_be_parted()
     }
 
-    /// Puts a value that is not in the keyspace yet into parts, if it should be.
+    /// Splits a value into chunks if it is large enough. The value must not be in the keyspace yet.
     pub(crate) fn part_if_outgrown(&mut self, value: &mut Value) {
         if let Some(parts) = self.parts().filter(|_| self.has_outgrown(value)) {
             let old = value.put_in_parts(parts);
@@ -66,14 +68,15 @@ impl Keyspace {
         }
     }
 
-    /// The same for the value of a key.
+    /// Splits the value of a key into chunks if it is large enough.
     pub(crate) fn part_key_if_outgrown(&mut self, db: usize, key: &[u8]) {
         if let Some((address, place, _)) = self.tier.as_ref().and_then(|_| self.locate(db, key)) {
             self.part_changed(db, address, place, 0);
         }
     }
 
-    /// The same for a value that has changed. It stays whole if it took very much memory `before`, when there was no tiering.
+    /// Splits a modified value into chunks if it is large enough. Skips a value whose size `before` the
+    /// change was already too large to convert, because it grew while tiering was disabled.
     #[inline(never)]
     pub(in crate::keyspace) fn part_changed(
         &mut self,
@@ -90,12 +93,12 @@ impl Keyspace {
 
     pub(super) fn put_in_parts(&mut self, db: usize, slot: Slot, place: Place) -> Option<()> {
         let (parts, db) = (&self.tier.as_ref()?.parts, self.dbs.get_mut(db)?.as_mut()?);
-        // A snapshot that is reading the earlier form goes on with that.
+        // A snapshot that is reading the previous representation continues to use it.
         self.freer.value(Some(db.put_in_parts(parts, slot, place)?), true);
         Some(())
     }
 
-    /// Called before a command that may read parts.
+    /// Called before a command that may read chunks.
     pub fn begin_command(&mut self) {
         self.running = self.parts().map(|parts| {
             parts.forget_growth();
@@ -103,13 +106,14 @@ impl Keyspace {
         });
     }
 
-    /// Called before a command stores what it has made of other keys. The error only ends the command.
+    /// Fails if a chunk read has failed. Called before a command stores a result derived from other keys. The
+    /// error only serves to abort the command.
     pub(crate) fn check_reads(&self) -> Result<(), WrongType> {
         let has_failed = |(running, parts): (&Running, &Arc<Parts>)| running.failures != parts.failures();
         if self.running.as_ref().zip(self.parts()).is_some_and(has_failed) { Err(WrongType) } else { Ok(()) }
     }
 
-    /// Lets go of the elements that the running command has borrowed from the parts of a key.
+    /// Releases the elements that the running command has borrowed from a key's chunks.
     pub(crate) fn release_parts(&mut self, db: usize, key: &[u8]) {
         let Some(parted) = self.locate(db, key).and_then(|(.., entry)| entry.value.parted()) else { return };
         let failure =
@@ -123,10 +127,11 @@ impl Keyspace {
         }
     }
 
-    /// Called after a command with these keys.
+    /// Called after a command that accessed `keys`.
     ///
     /// # Errors
-    /// If it has lacked a part. Its reply is wrong then, but its effects are what it has done.
+    /// If a chunk could not be read. The command's reply is then invalid, but its recorded effects are
+    /// accurate.
     pub fn end_command<'k>(
         &mut self,
         db: usize,
@@ -150,7 +155,8 @@ impl Keyspace {
         }
     }
 
-    /// Runs `read` on the value of a key without the disk, and prepares the reads of the parts that it has lacked.
+    /// Runs `read` on a key's value without disk access, and prepares reads for the chunks that were not in
+    /// memory.
     pub(crate) fn missing_parts(&self, key: &[u8], value: ValueRef<'_>, read: impl FnOnce()) -> Vec<Fetch> {
         let missing = value.parted().map(|parted| parted.probe(read)).unwrap_or_default();
         self.fetch_parts(key, missing)
@@ -163,7 +169,8 @@ impl Keyspace {
             .collect()
     }
 
-    /// Works towards parts without records: those in memory give theirs up. Prepares the reads of up to `most` others.
+    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks and prepares
+    /// reads for up to `most` others.
     #[must_use]
     pub fn bring_parts_back(&self, most: usize) -> Vec<Fetch> {
         self.fetch_parts(b"", self.parts().map(|parts| parts.leave_disk(most)).unwrap_or_default())

@@ -1,4 +1,5 @@
-//! Reads many values on a thread, for a caller that passes them on and wants none in the keyspace.
+//! Reads a batch of values on a background thread, for callers that forward the values without loading them
+//! into the keyspace.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,7 +11,8 @@ use crate::keyspace::value::Value;
 use crate::keyspace::{EntryRef, Keyspace};
 use crate::rdb::record;
 
-/// The values of some records. Records never change, so the values stay right whatever happens to their keys.
+/// The values of a batch of records. Records are immutable, so the values remain valid even if their keys
+/// change.
 #[derive(Debug, Default)]
 pub struct ReadAhead(Option<Arc<Reading>>);
 
@@ -21,7 +23,7 @@ struct Reading {
 }
 
 impl ReadAhead {
-    /// Begins to read these records.
+    /// Starts reading `records` in the background.
     #[must_use]
     pub fn start(keyspace: &Keyspace, mut records: Vec<Locator>) -> Self {
         let Some(store) = keyspace.store().filter(|_| !records.is_empty()) else { return Self(None) };
@@ -30,7 +32,7 @@ impl ReadAhead {
         let work = move || {
             let (store, mut values) = (own.pin.store(), HashMap::default());
             records.sort_unstable();
-            // A record that cannot be read is left out. It is tried again when its key is known.
+            // Skip unreadable records. The read is retried later, when the key is known.
             let _ = store.read_sorted(
                 &records,
                 |locator| *locator,
@@ -49,13 +51,13 @@ impl ReadAhead {
         Self(std::thread::Builder::new().name("kv-read-ahead".into()).spawn(work).ok().map(|_| reading))
     }
 
-    /// Whether the thread is still reading. The store notifies when it has ended.
+    /// Whether the background thread is still reading. The store sends a notification when it finishes.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.0.as_ref().is_some_and(|reading| reading.values.get().is_none())
     }
 
-    /// Like [`Keyspace::with_value`], without a wait if the value was read ahead.
+    /// Like [`Keyspace::with_value`], but does not block if the value has been read ahead.
     ///
     /// # Errors
     /// If the value cannot be read.

@@ -1,7 +1,9 @@
-//! Compacts the log: the live records of sparse segments are appended anew, so that these segments can be deleted.
+//! Value log compaction. Copies the live records of sparse segments to the end of the log, so that those
+//! segments can be deleted.
 //!
-//! A pass over all keys and parts finds the records, a thread copies them, and a second pass points the keys to the copies. A key that a
-//! pass misses keeps its record, and so its segment, until the next compaction.
+//! A pass over all keys and chunks finds the records, a background thread copies them, and a second pass
+//! points the keys at the copies. A key that a pass misses keeps its old record, which keeps the segment
+//! alive until the next compaction.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -12,12 +14,12 @@ use super::{Hand, Stub};
 use crate::keyspace::Keyspace;
 use crate::keyspace::table::Place;
 
-/// How many entries are visited in a step.
+/// Number of entries visited per step.
 const STEP: usize = 1024;
-/// This part of a compaction's memory is for copies that wait for the disk.
+/// Copies waiting to be written may use 1/`PENDING_PART` of a compaction's memory budget.
 const PENDING_PART: usize = 4;
 
-/// Records and their copies, ascending. Each copy has a reference until this is dropped.
+/// Sorted pairs of records and their copies. Holds a reference to each copy until dropped.
 #[derive(Debug)]
 struct Copies {
     pairs: Vec<(Locator, Locator)>,
@@ -30,7 +32,7 @@ impl Drop for Copies {
     }
 }
 
-/// The segments that are compacted: a bit for each number, since every key is tested twice.
+/// The segments being compacted. A bitmap keeps the membership test cheap, since it runs twice for every key.
 #[derive(Debug)]
 struct Victims(Vec<u64>);
 
@@ -51,29 +53,30 @@ impl Victims {
 #[derive(Debug)]
 enum Phase {
     Find(Vec<Locator>),
-    /// So many records are being copied.
+    /// Copying the given number of records.
     Copy(usize, Receiver<Copies>),
     Point(Copies),
 }
 
-/// One compaction.
+/// A compaction in progress.
 #[derive(Debug)]
 pub struct Relocation {
-    /// Keeps the numbers of the segments from being used again meanwhile.
+    /// Prevents segment numbers from being reused during the compaction.
     pin: Pin,
     victims: Victims,
-    /// The most records to copy, and the most bytes of them that wait for the disk.
+    /// Maximum number of records to copy, and maximum number of copied bytes waiting to be written.
     most: usize,
     pending: u64,
     hand: Hand,
-    /// The position in a pass over the parts, which follows that over the keys.
+    /// Position in the pass over chunks, which follows the pass over keys.
     slot: Option<usize>,
     phase: Phase,
     copied: u64,
 }
 
 impl Relocation {
-    /// Begins a compaction that takes about `memory` bytes at most. `None` while there is little garbage.
+    /// Starts a compaction that uses at most about `memory` bytes. Returns `None` if there is too little
+    /// garbage.
     #[must_use]
     pub fn begin(store: &Arc<Store>, memory: usize) -> Option<Self> {
         let (most, hand, phase) =
@@ -92,13 +95,14 @@ impl Relocation {
         })
     }
 
-    /// Whether only the thread can go on. The store notifies when it has ended.
+    /// Whether the compaction is waiting for the copy thread. The store sends a notification when the thread
+    /// finishes.
     #[must_use]
     pub fn waits(&self) -> bool {
         matches!(self.phase, Phase::Copy(..))
     }
 
-    /// The bytes that its lists take.
+    /// Memory used by the record lists, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let locators = match &self.phase {
@@ -109,7 +113,7 @@ impl Relocation {
         locators * size_of::<Locator>()
     }
 
-    /// Goes on for a moment. At the end, returns how many bytes were copied.
+    /// Performs one short step. Returns the number of bytes copied once the compaction is complete.
     pub fn step(&mut self, keyspace: &mut Keyspace) -> Option<u64> {
         let victims = &self.victims;
         match &mut self.phase {
@@ -152,7 +156,7 @@ impl Relocation {
                         keyspace.point(store, at, index, Stub { locator: copy, ..stub });
                         self.copied += copy.size() as u64;
                     } else if let Some(db) = keyspace.db_mut(at.db) {
-                        // The record may be damaged, and a value in memory the only good one.
+                        // The record may be corrupt, in which case an in-memory value is the only good copy.
                         db.make_dirty(at.slot, Place { page: at.page, index });
                     }
                 }
@@ -164,16 +168,16 @@ impl Relocation {
 }
 
 impl Drop for Relocation {
-    /// To release many copies takes a while, so a thread does it.
+    /// Releasing many copies is slow, so it is done on a background thread.
     fn drop(&mut self) {
         if let Phase::Point(copies) = std::mem::replace(&mut self.phase, Phase::Find(Vec::new())) {
-            // If the thread cannot be started, they are released here.
+            // If the thread cannot be spawned, the copies are released here.
             let _ = std::thread::Builder::new().name("kv-compact".into()).spawn(move || drop(copies));
         }
     }
 }
 
-/// Copies records on a thread. It leaves out those that cannot be read, and stops if the disk takes no more.
+/// Copies records on a background thread. Skips unreadable records, and stops if a disk write fails.
 fn copy(pin: Pin, mut records: Vec<Locator>, pending: u64) -> Receiver<Copies> {
     let (sender, result) = channel();
     let work = move || {
@@ -194,13 +198,14 @@ fn copy(pin: Pin, mut records: Vec<Locator>, pending: u64) -> Receiver<Copies> {
         drop(sender.send(copies));
         store.notify();
     };
-    // Without the thread the channel closes, which ends the compaction.
+    // If the thread cannot be spawned, the channel closes, which ends the compaction.
     let _ = std::thread::Builder::new().name("kv-compact".into()).spawn(work);
     result
 }
 
 impl Keyspace {
-    /// The entries of the next pages whose records are in these segments, and whether the pass has ended.
+    /// Scans the next few pages. Returns the entries whose records are in `segments`, and whether the pass is
+    /// complete.
     fn records_in(&self, segments: &Victims, hand: &mut Hand) -> (Vec<(Hand, usize, Stub)>, bool) {
         let (mut found, mut entries) = (Vec::new(), 0);
         while entries < STEP {
@@ -213,7 +218,8 @@ impl Keyspace {
         (found, false)
     }
 
-    /// Shows the records of the next parts that are in these segments; `replace` may return a copy. Returns whether the pass has ended.
+    /// Scans the next few chunks and passes each record in `segments` to `replace`, which may return a copy
+    /// to use instead. Returns whether the pass is complete.
     fn relocate_parts(
         &self,
         segments: &Victims,
@@ -224,7 +230,7 @@ impl Keyspace {
         self.parts().is_none_or(|parts| parts.relocate(hand, visit))
     }
 
-    /// Gives an entry the copy of its record.
+    /// Points an entry at the copy of its record.
     fn point(&mut self, store: &Arc<Store>, at: Hand, index: usize, stub: Stub) -> Option<()> {
         let db = self.db_mut(at.db).filter(|_| store.retain(stub.locator))?;
         db.change_residence(store, at.slot, Place { page: at.page, index }, |page| {

@@ -1,4 +1,5 @@
-//! Chooses the values that leave memory. A hand goes round the pages; of each few dozen values that it passes, the idlest quarter goes.
+//! Selects values to spill. A clock hand sweeps over the pages, and spills the idlest quarter of each batch
+//! of a few dozen values.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -12,50 +13,54 @@ use crate::keyspace::value::Value;
 use crate::keyspace::{EntryRef, Keyspace, Page, Policy, ValueRef};
 use crate::rdb::record;
 
-/// How many values are compared, and among how many entries at most they are sought.
+/// Number of candidates per batch, and the maximum number of entries scanned to find them.
 const CANDIDATES: usize = 24;
 const ENTRIES: usize = 2048;
 
-/// A smaller value would free too little beside its stub.
+/// Minimum size of a spilled value. Replacing a smaller value with a stub would save too little.
 const SMALLEST: usize = 24;
-/// A larger value would stop all clients for too long while it is written, and so would one beyond this part of the memory.
+/// Values larger than `LARGEST` bytes or 1/`LARGEST_PART` of the memory budget are not spilled, because
+/// writing them would stall all clients for too long.
 pub(super) const LARGEST: usize = 64 << 20;
 const LARGEST_PART: usize = 8;
 
-/// If a whole round finds less than this part of the memory, seeking values costs more than it frees.
+/// If a full sweep finds less than 1/`SCARCE_PART` of the memory budget to spill, further searching is not
+/// worth its cost.
 const SCARCE_PART: usize = 64;
 
-/// How many bytes of parts leave memory in a step.
+/// Bytes of chunks to spill per step.
 const PARTS_STEP: usize = 64 * 1024;
 
-/// The state of the choice.
+/// State of the spill sweep.
 #[derive(Debug, Default)]
 pub struct Spilling {
     hand: Hand,
-    /// The bytes of the values that could have gone in this round.
+    /// Total size of the spillable values found in this sweep, in bytes.
     found: usize,
-    /// The values that were too large in this round, and in the last one if they took half of the memory.
+    /// The oversized values found in this sweep, and those from the previous sweep if they used over half of
+    /// the memory budget.
     oversized: Oversized,
     evictable: Oversized,
     record: Vec<u8>,
 }
 
-/// Values that are too large to leave memory. So they are few.
+/// Values that are too large to spill. Because of their size, there are only a few.
 #[derive(Debug, Default)]
 struct Oversized {
     bytes: usize,
-    /// The idleness, the database and the key of each.
+    /// The idleness, database and key of each value.
     keys: Vec<(u64, usize, Box<[u8]>)>,
 }
 
 /// The result of [`Keyspace::spill`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Swept {
-    /// The round goes on.
+    /// The sweep is still in progress.
     Partly,
-    /// A round has ended.
+    /// A sweep has finished.
     Round,
-    /// A round has ended, and has found next to nothing: keys, and values that must stay, fill the memory.
+    /// A sweep has finished and found almost nothing to spill, because memory is full of keys and unspillable
+    /// values.
     Exhausted,
 }
 
@@ -65,14 +70,14 @@ struct Candidate {
     index: usize,
 }
 
-/// An entry and the bytes that its value takes, if that can leave memory.
+/// Returns an entry and the size of its value, if the value can be spilled.
 fn freeable(page: &Page, index: usize) -> Option<(EntryRef<'_>, usize)> {
     let entry = page.entry(index).filter(|entry| !entry.is_cold() && entry.key.len() <= KEY_MAX)?;
     (!page.value(index).is_some_and(Value::is_shown) && !entry.value.is_in_parts())
         .then(|| (entry, entry.value.memory()))
 }
 
-/// Whether a value leaves memory in parts.
+/// Whether a value is spilled in chunks.
 fn goes_in_parts(page: &Page, index: usize) -> bool {
     let is_large =
         |value: &Value| (IDLE..=LARGEST).contains(&value.memory()) && ValueRef::from(value).can_be_parted();
@@ -80,13 +85,14 @@ fn goes_in_parts(page: &Page, index: usize) -> bool {
 }
 
 impl Keyspace {
-    /// Lets some idle values or parts leave memory; without `may_write` only clean ones. `memory` is what the data may take.
+    /// Spills a batch of idle values or chunks. Unless `may_write` is set, only clean ones are dropped.
+    /// `memory` is the memory budget for the data.
     pub fn spill(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
         let Some(parts) = self.parts().map(Arc::clone) else { return Swept::Exhausted };
         parts.forget_growth();
         let totals = parts.totals();
         let resident = totals.cached + totals.changes;
-        // Parts and values give in proportion to what they have.
+        // Spill chunks and whole values in proportion to their memory usage.
         let others = self.used_memory().saturating_sub(parts.memory());
         let is_due = resident > 0 && self.random.usize(..others + resident) < resident;
         if is_due && resident >= memory / SCARCE_PART && parts.spill(PARTS_STEP, may_write).is_some() {
@@ -145,8 +151,8 @@ impl Keyspace {
         swept
     }
 
-    /// If values that are too large to be spilled took half of the memory in the last round, evicts the idlest one that the policy allows.
-    /// Returns its database and key.
+    /// If oversized values used over half of the memory budget in the last sweep, evicts the idlest one that
+    /// the policy allows. Returns its database and key.
     pub fn evict_oversized(&mut self, state: &mut Spilling, policy: Policy) -> Option<(usize, Box<[u8]>)> {
         let mut keys = std::mem::take(&mut state.evictable).keys;
         keys.sort_unstable();
@@ -156,7 +162,8 @@ impl Keyspace {
             .find(|(db, key)| self.evict_key(policy, *db, key))
     }
 
-    /// Lets the value of one key leave memory, whatever its size and use; without `may_write` only if it is clean.
+    /// Spills a key's value regardless of its size and idleness. Unless `may_write` is set, the value must be
+    /// clean.
     pub fn spill_key(&mut self, db: usize, key: &[u8], may_write: bool) -> Option<()> {
         if may_write && let Some(parts) = self.parts().filter(|parts| parts.is_all_cold()).map(Arc::clone) {
             self.part_key_if_outgrown(db, key);
@@ -192,9 +199,9 @@ impl Keyspace {
         Some(())
     }
 
-    /// Keeps the data within the budget while a snapshot is loaded, and waits for the disk. `floor` is the memory below which
-    /// nothing more was found to spill.
-    /// Fails if the disk refuses, and the data is far beyond the budget.
+    /// Keeps the data within the memory budget while a snapshot is loading, blocking on the disk if
+    /// necessary. `floor` is the memory usage below which nothing more could be spilled. Fails if disk writes
+    /// fail while the data is far over budget.
     pub(crate) fn spill_loaded(
         &mut self,
         state: &mut Spilling,

@@ -1,5 +1,5 @@
-//! Tests of every form of every type at its boundaries: at the thresholds between forms, at the widths of stored
-//! numbers and lengths, at both ends of ranges, and while elements are removed during a scan.
+//! Boundary tests for every encoding of every type: encoding thresholds, integer and length widths, both ends
+//! of ranges, and element removal during a scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use super::limits::DEFAULTS;
 use super::tests::LIMITS;
 use super::*;
 
-/// Texts at every boundary between widths of numbers and of lengths.
+/// Strings at every integer-width and length-width boundary.
 fn texts() -> Vec<Vec<u8>> {
     let near = |number: i128| [number - 1, number, number + 1];
     let numbers = (0..=64).flat_map(|bits| near(1 << bits).into_iter().chain(near(-(1 << bits))));
@@ -21,7 +21,7 @@ fn texts() -> Vec<Vec<u8>> {
     distinct.into_iter().collect()
 }
 
-/// Limits under which all values are large, some are, or none.
+/// Limits under which all, some or none of the values use the large encoding.
 fn all_limits() -> [Limits; 3] {
     let large = Limits {
         hash_entries: 0,
@@ -141,7 +141,7 @@ fn nothing_is_lost_at_a_threshold() {
                 assert_eq!(set.iter().map(|member| member.to_vec()).collect::<BTreeSet<_>>(), all);
                 assert!(hash.iter().all(|(field, value)| *field == *value) && hash.len() == count);
                 assert!(names.iter().all(|name| hash.get(name).is_some() && zset.rank(name).is_some()));
-                // Remove every second element, which leads below the threshold, and add them again.
+                // Remove every other element to drop below the threshold, then add them back.
                 for name in names.iter().step_by(2) {
                     assert!(hash.remove(name) && set.remove(name) && zset.remove(name).is_some());
                 }

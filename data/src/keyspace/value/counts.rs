@@ -1,11 +1,11 @@
-//! A row of counts that finds sums quickly: a Fenwick tree.
+//! A Fenwick tree: an array of counts with fast prefix sums.
 
 use crate::keyspace::compaction::Mover;
 
-/// Counts, each reached by its index.
+/// An indexed array of counts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Counts {
-    /// The sum at `i - 1` covers the last counts up to `i`. The lowest bit of `i` says how many they are.
+    /// Element `i - 1` is the sum of the `lowest_bit(i)` counts that end at one-based position `i`.
     sums: Vec<u32>,
 }
 
@@ -26,7 +26,7 @@ impl Counts {
         self.sums.push(sum);
     }
 
-    /// How many counts there are.
+    /// The number of counts.
     pub(super) fn len(&self) -> usize {
         self.sums.len()
     }
@@ -35,7 +35,7 @@ impl Counts {
     pub(super) fn get(&self, index: usize) -> usize {
         let end = index + 1;
         let Some(sum) = self.sums.get(index) else { return 0 };
-        // The sum at `end` covers several counts. Those before this one are subtracted.
+        // The sum at `end` covers several counts, so subtract the preceding ones.
         let (mut count, mut part) = (*sum, index);
         while part > end - lowest_bit(end) {
             count = count.wrapping_sub(self.sums.get(part - 1).copied().unwrap_or_default());
@@ -83,7 +83,7 @@ impl Counts {
         (index < self.sums.len()).then_some((index, left))
     }
 
-    /// Bytes that it takes.
+    /// Memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         self.sums.capacity() * size_of::<u32>()
     }

@@ -1,22 +1,24 @@
-//! The stored form of one element of a packed block: a code of four bits, which is stored separately, and bytes.
+//! The encoding of an element in a packed block: a four-bit type code, which is stored separately, and the
+//! payload bytes.
 //!
-//! Every text has exactly one form, so equal texts have equal bytes.
+//! The encoding is canonical, so equal strings have identical bytes.
 
 use super::Text;
 use crate::resp::parse_i64;
 
-/// Codes up to this one are the length of a text.
+/// Codes up to this value are the length of a short string.
 const SHORT_MAX: u8 = 8;
-/// The code of a text that follows its length in one byte.
+/// Code for a string with a one-byte length prefix.
 const TEXT_8: u8 = 9;
-/// The code of a text that follows its length in five bytes. Four would not do where `proto-max-bulk-len` is over 4 GB.
+/// Code for a string with a five-byte length prefix. Four bytes are not enough if `proto-max-bulk-len`
+/// exceeds 4 GB.
 const TEXT_40: u8 = 10;
-/// The codes of numbers of one, two, four and eight bytes.
+/// Codes for one-, two-, four- and eight-byte integers.
 const INT_8: u8 = 11;
 const INT_16: u8 = 12;
 const INT_32: u8 = 13;
 const INT_64: u8 = 14;
-/// The code that stands for no element.
+/// Code for an absent element.
 pub(super) const ABSENT: u8 = 15;
 
 /// An element as it is stored.
@@ -26,10 +28,10 @@ pub(super) struct Item<'a> {
     pub(super) bytes: &'a [u8],
 }
 
-/// Bytes that an element of each code takes. Texts with a length in front have 0 here.
+/// Element size in bytes, indexed by code. 0 for length-prefixed strings.
 const SIZES: [u8; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 1, 2, 4, 8, 0];
 
-/// Bytes that the element of this code at an offset takes.
+/// Returns the size in bytes of the element with `code` at offset `at`.
 pub(super) fn size_at(block: &[u8], at: usize, code: u8) -> usize {
     let word = || block.get(at..).and_then(|rest| rest.first_chunk());
     match code {
@@ -52,7 +54,7 @@ fn little_endian(bytes: &[u8]) -> i64 {
 }
 
 impl<'a> Item<'a> {
-    /// Cuts an element of this code off `rest`.
+    /// Consumes an element with `code` from the front of `rest`.
     pub(super) fn take(code: u8, rest: &mut &'a [u8]) -> Option<Self> {
         let size = size_at(rest, 0, code);
         let (bytes, after) = rest.split_at_checked(size)?;
@@ -94,7 +96,7 @@ pub(super) struct Encoded<'a> {
 }
 
 impl<'a> Encoded<'a> {
-    /// The stored form of a text.
+    /// Encodes a string.
     pub(super) fn text(text: &'a [u8]) -> Self {
         if let Some(number) = parse_i64(text) {
             return Self::integer(number);
@@ -110,7 +112,7 @@ impl<'a> Encoded<'a> {
         }
     }
 
-    /// The stored form of a score: a whole number if the score is a small one, otherwise the bytes of the float.
+    /// Encodes a score as an integer if it is a small whole number, and as raw float bytes otherwise.
     pub(super) fn score(score: f64) -> Self {
         let number = score as i32;
         if f64::from(number) == score {
@@ -142,12 +144,13 @@ impl<'a> Encoded<'a> {
         self.head.get(..usize::from(self.head_len)).unwrap_or_default()
     }
 
-    /// Bytes that the element takes in the block, without its code.
+    /// The element's size in the block, in bytes, excluding its code.
     pub(super) fn size(&self) -> usize {
         usize::from(self.head_len) + self.body.len()
     }
 
-    /// A mask and a word, to compare an element of up to eight bytes as one number. `None` if the element is longer.
+    /// Returns a mask and a word for comparing an element of up to eight bytes as a single integer, or `None`
+    /// if the element is longer.
     pub(super) fn word(&self) -> Option<(u64, u64)> {
         let size = self.size();
         if size > 8 {
@@ -174,7 +177,7 @@ mod tests {
 
     #[test]
     fn an_element_of_over_four_gigabytes_keeps_its_length() {
-        // Pages of zeros take no memory until they are written.
+        // Zero pages use no memory until they are written.
         let text = vec![0; (1 << 32) + 300];
         let element = Encoded::text(&text);
         assert_eq!(size_at(element.head(), 0, element.code), element.size());

@@ -1,25 +1,25 @@
-//! One array of bits of a Bloom filter.
+//! A layer of a Bloom filter: a single bit array.
 
 use std::sync::Arc;
 
 use super::scheme::{Hashes, Scheme};
 use crate::keyspace::compaction::{Mover, Progress};
 
-/// The bytes of a block. Copies of a filter share the blocks that have not changed since.
+/// Block size in bytes. Clones of a filter share unmodified blocks.
 const BLOCK: usize = 16 * 1024;
 
-/// An array of bits for a fixed number of items.
+/// A bit array sized for a fixed number of items.
 #[derive(Clone, Debug)]
 pub struct Layer {
     blocks: Vec<Arc<Vec<u8>>>,
     bytes: usize,
-    /// How many bits an item sets.
+    /// Number of bits set per item.
     probes: u32,
     capacity: u64,
 }
 
 impl Layer {
-    /// An empty array of this size.
+    /// Creates an empty layer of the given size.
     pub(super) fn new(capacity: u64, (bytes, probes): (usize, u32)) -> Self {
         let zeros = Arc::new(vec![0; bytes.min(BLOCK)]);
         let mut blocks = vec![zeros; bytes / BLOCK];
@@ -27,23 +27,23 @@ impl Layer {
         Self { blocks, bytes, probes, capacity }
     }
 
-    /// An empty array, or `None` if no filter has such a one.
+    /// Creates an empty layer. Returns `None` if the parameters are invalid.
     #[must_use]
     pub fn empty(bytes: usize, probes: u32, capacity: u64) -> Option<Self> {
-        /// More than the smallest error rate needs.
+        /// More probes than even the smallest error rate requires.
         const MOST_PROBES: u32 = 2048;
         let is_valid = bytes > 0 && (1..=MOST_PROBES).contains(&probes) && capacity.cast_signed() > 0;
         is_valid.then(|| Self::new(capacity, (bytes, probes)))
     }
 
-    /// An array with these bits, or `None` if no filter has such a one.
+    /// Creates a layer from `bits`. Returns `None` if the parameters are invalid.
     #[must_use]
     pub fn of(bits: &[u8], probes: u32, capacity: u64) -> Option<Self> {
         let blocks = bits.chunks(BLOCK).map(|block| Arc::new(block.to_vec())).collect();
         Some(Self { blocks, ..Self::empty(bits.len(), probes, capacity)? })
     }
 
-    /// Up to `most` bytes from `offset` on.
+    /// Reads up to `most` bytes starting at `offset`.
     pub(super) fn read(&self, offset: usize, most: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(most.min(self.bytes));
         let mut skipped = offset % BLOCK;
@@ -54,7 +54,7 @@ impl Layer {
         bytes
     }
 
-    /// Overwrites the bytes from `offset` on, as far as the array goes.
+    /// Overwrites bytes starting at `offset`, stopping at the end of the layer.
     pub(super) fn write(&mut self, offset: usize, mut bytes: &[u8]) {
         let mut skipped = offset % BLOCK;
         for block in self.blocks.iter_mut().skip(offset / BLOCK) {
@@ -74,25 +74,25 @@ impl Layer {
         &self.blocks
     }
 
-    /// The bytes of all blocks.
+    /// Total size of all blocks, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many bits an item sets.
+    /// Number of bits set per item.
     #[must_use]
     pub fn probes(&self) -> u32 {
         self.probes
     }
 
-    /// How many items the array takes.
+    /// Number of items that the layer can hold.
     #[must_use]
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// The block, the byte in it, and the mask of each bit of an item.
+    /// Yields the block index, byte offset and mask for each of an item's bits.
     fn places(&self, scheme: Scheme, hashes: Hashes) -> impl Iterator<Item = (usize, usize, u8)> + use<> {
         let bits = self.bytes as u64 * 8;
         (0..u64::from(self.probes)).map(move |probe| {
@@ -117,7 +117,7 @@ impl Layer {
         }
     }
 
-    /// Continues to compact from the block `at` on.
+    /// Resumes defragmentation at block `at`.
     pub(super) fn compact(&mut self, at: &mut usize, mover: &mut Mover<'_>) -> Progress {
         if *at == 0 {
             mover.vec(&mut self.blocks);

@@ -1,7 +1,8 @@
-//! Bloom filters: sets that take a few bits for each item, and may say of an item that it is there although it is not.
+//! Bloom filters: probabilistic sets that use a few bits per item and may return false positives.
 //!
-//! A filter that is full gets another, larger array of bits with a lower error rate. Sizes and hashes are those of
-//! valkey-bloom or of RedisBloom ([`Scheme`]), so that a node and these modules can read each other's snapshots.
+//! When a filter is full, it adds a larger bit array (a *layer*) with a lower error rate. Sizing and hashing
+//! match either valkey-bloom or RedisBloom ([`Scheme`]), so that snapshots are interchangeable with those
+//! modules.
 
 mod layer;
 mod scheme;
@@ -13,64 +14,65 @@ use scheme::Hashes;
 use crate::keyspace::compaction::{Mover, Progress, Within};
 pub use scheme::{Scheme, bits_per_item};
 
-/// The most arrays of a filter. A look-up checks all of them.
+/// Maximum number of layers per filter. A lookup checks all of them.
 const MOST_LAYERS: usize = 4096;
 
-/// The memory of a filter, and of each array, besides the bits. These are the figures that valkey-bloom reports.
+/// Memory overhead per filter and per layer. These values match what valkey-bloom reports.
 const OVERHEAD: usize = 48;
 const LAYER_OVERHEAD: usize = 216;
 
-/// Why a filter takes no more items.
+/// Why a filter cannot accept more items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BloomError {
-    /// The filter may not grow.
+    /// The filter is full and non-scaling.
     #[error("ERR non scaling filter is full")]
     Full,
     /// The filter would take too much memory.
     #[error("ERR operation exceeds bloom object memory limit")]
     TooLarge,
-    /// The filter has too many arrays.
+    /// The filter has too many layers.
     #[error("ERR bloom object reached max number of filters")]
     TooManyLayers,
-    /// The error rate of the next array is too small to be computed with.
+    /// The error rate of the next layer would underflow.
     #[error("ERR false positive degrades to 0 on scale out")]
     TooExact,
 }
 
-/// The properties that a filter gets when it is created.
+/// The parameters with which a filter is created.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Plan {
-    /// How many items the first array takes.
+    /// Capacity of the first layer, in items.
     pub capacity: u64,
-    /// The rate of false positives of the first array, between 0 and 1.
+    /// False positive rate of the first layer, between 0 and 1.
     pub error_rate: f64,
-    /// How many times as many items each further array takes; 0 if there are none.
+    /// Capacity multiplier for each additional layer, or 0 for a non-scaling filter.
     pub expansion: u32,
-    /// The factor of the error rate for each further array, between 0 and 1.
+    /// Error rate multiplier for each additional layer, between 0 and 1.
     pub tightening: f64,
-    /// The keys of the two hashes.
+    /// The keys for the two hash functions.
     pub seed: [u8; 32],
-    /// How the arrays are sized, and the bits of an item are chosen.
+    /// How layers are sized and items are mapped to bits.
     pub scheme: Scheme,
 }
 
 impl Default for Plan {
     fn default() -> Self {
-        // The halves of a seed must differ. Otherwise the two hashes are equal, and false positives many times as frequent.
+        // The two halves of the seed must differ. Otherwise both hashes are equal, which multiplies the false
+        // positive rate.
         let seed = std::array::from_fn(|index| index as u8);
         Self { capacity: 100, error_rate: 0.01, expansion: 2, tightening: 0.5, seed, scheme: Scheme::Valkey }
     }
 }
 
 impl Plan {
-    /// The rate of false positives of array number `index`.
+    /// The false positive rate of layer `index`.
     #[must_use]
     pub fn error_rate_of(&self, index: usize) -> f64 {
         self.error_rate * self.tightening.powi(i32::try_from(index).unwrap_or(i32::MAX))
     }
 
-    /// The plan of a filter that is asked for with these properties. RedisBloom takes no error rate above a quarter,
-    /// and shares it among all arrays.
+    /// Converts requested parameters into effective ones. RedisBloom caps the error rate at 0.25 and divides
+    /// it among all layers.
     #[must_use]
     pub fn as_asked(self) -> Self {
         match self.scheme {
@@ -82,7 +84,8 @@ impl Plan {
         }
     }
 
-    /// The bytes and the probes of array number `index`, which takes `capacity` items, if it fits into `room` bytes.
+    /// Returns the byte size and probe count of layer `index` for `capacity` items. Fails if the layer does
+    /// not fit in `room` bytes.
     fn layer_size(&self, index: usize, capacity: u64, room: usize) -> Result<(usize, u32), BloomError> {
         let error_rate = self.error_rate_of(index);
         let (bytes, probes) = self.scheme.size(capacity, error_rate);
@@ -97,7 +100,8 @@ impl Plan {
         }
     }
 
-    /// How many items a filter of at most `most` bytes takes, and why it takes no more.
+    /// Returns the maximum capacity of a filter limited to `most` bytes, and the reason it cannot grow
+    /// further.
     #[must_use]
     pub fn reach(&self, most: usize) -> (u64, BloomError) {
         let (mut room, mut capacity, mut total, mut index) =
@@ -114,7 +118,7 @@ impl Plan {
     }
 }
 
-/// A Bloom filter. A copy shares the bits that have not changed since.
+/// A Bloom filter. Clones share their bits, with copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub struct Bloom(Box<Inner>);
 
@@ -124,7 +128,7 @@ struct Inner {
     /// All but the last one are full.
     layers: Vec<Layer>,
     in_last: u64,
-    /// The memory of the arrays.
+    /// Memory used by the layers, in bytes.
     memory: usize,
 }
 
@@ -138,7 +142,8 @@ impl Bloom {
         bloom.grow(most).map(|()| bloom)
     }
 
-    /// A filter with these arrays, of which the last one has `in_last` items. `None` if no filter is like that.
+    /// Builds a filter from `layers`, the last of which holds `in_last` items. Returns `None` if the
+    /// parameters are invalid.
     #[must_use]
     pub fn of(plan: Plan, layers: Vec<Layer>, in_last: u64) -> Option<Self> {
         let is_rate = |rate: f64| rate > 0.0 && rate < 1.0;
@@ -154,19 +159,19 @@ impl Bloom {
         &self.0.plan
     }
 
-    /// The arrays, the oldest first.
+    /// The layers, oldest first.
     #[must_use]
     pub fn layers(&self) -> &[Layer] {
         &self.0.layers
     }
 
-    /// The number of items in the last array.
+    /// The number of items in the last layer.
     #[must_use]
     pub fn in_last(&self) -> u64 {
         self.0.in_last
     }
 
-    /// How many items the present arrays take.
+    /// Total capacity of the current layers, in items.
     #[must_use]
     pub fn capacity(&self) -> u64 {
         self.layers().iter().map(Layer::capacity).fold(0, u64::saturating_add)
@@ -178,27 +183,29 @@ impl Bloom {
         self.layers().iter().rev().skip(1).map(Layer::capacity).fold(self.0.in_last, u64::saturating_add)
     }
 
-    /// Bytes that the filter takes.
+    /// Memory usage in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         OVERHEAD + self.0.memory
     }
 
-    /// Up to `most` bytes of the array that has the byte at `offset`, which counts through all arrays.
+    /// Reads up to `most` bytes at `offset`, stopping at the end of the layer. The offset is relative to the
+    /// concatenation of all layers.
     #[must_use]
     pub fn read(&self, offset: usize, most: usize) -> Option<Vec<u8>> {
         let (index, offset) = self.locate(offset)?;
         Some(self.layers().get(index)?.read(offset, most))
     }
 
-    /// The number of bytes from `offset` to the end of its array, or `None` if it is behind the last one.
+    /// The number of bytes from `offset` to the end of its layer, or `None` if the offset is past the last
+    /// layer.
     #[must_use]
     pub fn room_at(&self, offset: usize) -> Option<usize> {
         let (index, offset) = self.locate(offset)?;
         Some(self.layers().get(index)?.bytes() - offset)
     }
 
-    /// Overwrites bytes that [`Bloom::read`] gives for `offset`.
+    /// Overwrites bytes at `offset`, which has the same meaning as in [`Bloom::read`].
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
         if let Some((index, offset)) = self.locate(offset)
             && let Some(layer) = self.0.layers.get_mut(index)
@@ -207,7 +214,7 @@ impl Bloom {
         }
     }
 
-    /// The array that has the byte at `offset`, and the offset within it.
+    /// Returns the layer that contains `offset`, and the offset within that layer.
     fn locate(&self, mut offset: usize) -> Option<(usize, usize)> {
         for (index, layer) in self.layers().iter().enumerate() {
             if offset < layer.bytes() {
@@ -308,7 +315,7 @@ mod tests {
         let before = bloom.clone();
         (0..30_000_u32).for_each(|item| _ = bloom.insert(&item.to_le_bytes(), usize::MAX).unwrap());
         assert!((0..30_000_u32).all(|item| bloom.contains(&item.to_le_bytes())));
-        // The rates of all arrays add up to twice that of the first.
+        // The error rates of all layers add up to twice the rate of the first layer.
         let wrong = (30_000..60_000_u32).filter(|item| bloom.contains(&item.to_le_bytes())).count();
         assert!(wrong < 700 && bloom.layers().len() == 5, "{wrong}");
         assert!(!before.contains(&0_u32.to_le_bytes()), "a copy stays as it was");

@@ -1,33 +1,34 @@
-//! The two ways to size the arrays of a filter, and to choose the bits of an item.
+//! The two schemes for sizing a filter's layers and mapping items to bits.
 
 use std::f64::consts::LN_2;
 
 use super::sip;
 use crate::murmur::murmur;
 
-/// The two hashes of an item, from which all of its bits follow.
+/// An item's two hashes, from which all of its bit positions are derived.
 pub(super) type Hashes = [u64; 2];
 
-/// The module whose filters have the same bits.
+/// The module with which a filter is bit-compatible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
-    /// valkey-bloom. Filters that clients create are of this kind.
+    /// valkey-bloom. Used for filters that clients create.
     #[default]
     Valkey,
-    /// RedisBloom from 2.2 on, which is part of Redis 8. Filters that come from there stay of this kind.
+    /// RedisBloom 2.2 or later, as included in Redis 8. Filters imported from RedisBloom keep this scheme.
     Redis,
 }
 
-/// The bits for each item with which an array has this rate of false positives, as RedisBloom computes them.
+/// The number of bits per item needed for a false positive rate, as RedisBloom computes it.
 #[must_use]
 pub fn bits_per_item(error_rate: f64) -> f64 {
-    /// The square of ln 2. The digits decide the size of some arrays.
+    /// The square of ln 2. The exact digits matter, because they affect the size of some layers.
     const SQUARE: f64 = 0.480_453_013_918_201;
     -(error_rate.ln() / SQUARE)
 }
 
 impl Scheme {
-    /// The bytes with which so many items have this rate of false positives, and how many bits an item sets.
+    /// Returns the size in bytes and the number of bits set per item for the given capacity and false
+    /// positive rate.
     pub(super) fn size(self, capacity: u64, error_rate: f64) -> (usize, u32) {
         match self {
             Self::Valkey => {
@@ -55,7 +56,7 @@ impl Scheme {
         }
     }
 
-    /// The hash that chooses bit number `probe` of an item.
+    /// Returns the hash that selects an item's bit for the given probe.
     pub(super) fn probe(self, [first, second]: Hashes, probe: u64) -> u64 {
         const LARGEST_PRIME: u64 = u64::MAX - 58;
         let sum = first.wrapping_add(probe.wrapping_mul(second));

@@ -1,9 +1,9 @@
-//! SipHash-1-3, with which Bloom filters choose their bits.
+//! SipHash-1-3, which Bloom filters use to map items to bits.
 //!
-//! Source: Aumasson and Bernstein, "SipHash: a fast short-input PRF", 2012; here with one round for each word, and three
-//! at the end.
+//! Source: Aumasson and Bernstein, "SipHash: a fast short-input PRF", 2012. This variant uses one compression
+//! round per word and three finalization rounds.
 
-/// The hash of an item's length in eight bytes, followed by the item. valkey-bloom hashes items in this form.
+/// Hashes an item prefixed with its 8-byte length, as valkey-bloom does.
 pub(super) fn hash(key: [u8; 16], item: &[u8]) -> u64 {
     let key = u128::from_le_bytes(key);
     let (low, high) = (key as u64, (key >> 64) as u64);
