@@ -1,4 +1,4 @@
-//! Clients as other clients see, pause and end them.
+//! Tests for listing, pausing and killing clients.
 
 use crate::support::wire::{Wire, compare, expect};
 use crate::support::{Process, until};
@@ -97,7 +97,7 @@ fn a_pause_holds_what_it_says_and_lets_it_go_in_order() {
     assert_eq!(admin.run("CLIENT UNPAUSE"), "+OK");
     assert_eq!(reader.read(), ":0");
     assert_eq!((writer.read(), writer.read()), ("+OK".into(), "\"new\"".into()));
-    // A pause ends by itself.
+    // A pause expires automatically.
     admin.run("CLIENT PAUSE 200 ALL");
     assert_eq!(reader.run("GET k"), "\"new\"");
     assert_eq!(writer.run("SET k newer"), "+OK");
@@ -138,7 +138,8 @@ fn who_asked_for_no_touch_leaves_no_trace() {
 
 #[test]
 fn replies_are_left_out_as_in_redis() {
-    // What is not answered stands in front of something that is: `wire` reads one reply a line.
+    // Each command without a reply is followed by one that has a reply, because `wire` reads one reply per
+    // line.
     let (redis, node) = (Process::redis(&[]), Process::node(&[]));
     let scripts: [&[&str]; 7] = [
         &["CLIENT REPLY SKIP", "SET k 1", "GET k"],
@@ -183,7 +184,7 @@ fn a_wait_is_ended_by_another_client() {
     }
 }
 
-/// Lines that Redis 7.0 lacks.
+/// HELP lines that Redis 7.0 does not have.
 const LATER: &[&str] = &[
     "CANCELSLOTMIGRATIONS",
     "    End all moves of slots away from this node that are not decided yet.",
