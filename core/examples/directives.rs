@@ -1,4 +1,4 @@
-//! Prints the page of all directives, for `make directives`.
+//! Prints the directive reference page for `make directives`.
 
 fn main() {
     print!("{}", kv_core::directive::reference());

@@ -1,6 +1,11 @@
-//! How long the planner takes for a pass over a thousand shards: `cargo run --release --example thousand_shards`.
+//! Measures the duration of a planner pass over a thousand shards:
+//! `cargo run --release --example thousand_shards`.
 
-#![allow(clippy::expect_used, clippy::indexing_slicing, reason = "a measurement says what it expects")]
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a benchmark may panic on unexpected results"
+)]
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -21,7 +26,8 @@ fn id(shard: u16, node: u8) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// A shard with a master and a replica that do what they should, one of `shards` that have slots.
+/// Builds a healthy shard with a master and a replica. The slots are split evenly across the first `shards`
+/// shards.
 fn shard(index: u16, shards: u16) -> ShardObserved {
     let name = |node: u8| format!("a-{index}-{node}");
     let master = id(index, 0);

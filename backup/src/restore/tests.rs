@@ -1,7 +1,8 @@
-//! Restores from `testdata/version-1`, an encrypted archive of two shards in the first format. It must never be written anew.
+//! Restores from `testdata/version-1`, an encrypted two-shard archive in format version 1. Never regenerate
+//! this fixture.
 //!
-//! Its backup has a key of each type. Then `a` and `b` were incremented, and a field's expiry, a function and a user were added. After
-//! [`BETWEEN_MS`], `a` was deleted and database 2 was flushed.
+//! Its backup has one key of each type. After the backup, `a` and `b` were incremented, and a field TTL, a
+//! function and a user were added. After [`BETWEEN_MS`], `a` was deleted and database 2 was flushed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,8 @@ impl Folder {
         self.0.path().join(name)
     }
 
-    /// The keys in their order, with the values of strings; then the numbers of libraries, and the users.
+    /// Restores and returns a summary: the keys in order (with values for strings), the library count and the
+    /// users.
     async fn restore(&self, cluster: &str, target: Target, patterns: &[&str]) -> Result<String> {
         let url = format!("file://{}", self.path("store").display());
         let store = Store::open(&StoreSettings {
