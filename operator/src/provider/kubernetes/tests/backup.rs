@@ -1,4 +1,4 @@
-//! The objects of `kv-backup`, and what is seen of its pod.
+//! Tests for the `kv-backup` objects and the observed state of its pod.
 
 use super::*;
 

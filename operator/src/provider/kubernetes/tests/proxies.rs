@@ -1,4 +1,4 @@
-//! The objects of `spec.proxy`, and what is seen of its pods.
+//! Tests for the `spec.proxy` objects and the observed state of proxy pods.
 
 use super::*;
 
