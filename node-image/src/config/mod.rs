@@ -145,7 +145,7 @@ fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
 
 fn set(settings: &mut Settings, name: &str, text: &str) -> Result<(), ConfigError> {
     let Some(directive) = directive::lookup(name) else {
-        return Err(ConfigError::Contradiction(format!("{name} is not a directive")));
+        return Err(ConfigError::Contradiction(format!("{name} is no directive")));
     };
     let value = directive::parse_value(directive, &[text])
         .map_err(|problem| ConfigError::Contradiction(format!("{name}: {problem}")))?;

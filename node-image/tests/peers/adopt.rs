@@ -257,7 +257,7 @@ fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_b
             });
             cut_over(master);
             let told = std::panic::catch_unwind(|| {
-                until("it says why it goes on", || problem(master).contains("still takes writes"));
+                until("it says why it goes on", || problem(master).contains("still receiving writes"));
             });
             stop.store(true, Ordering::SeqCst);
             assert!(told.is_ok() && !is_complete(master), "{}", master.log());

@@ -227,8 +227,8 @@ fn a_node_follows_a_redis_that_has_the_same_names_for_commands() {
 fn a_command_that_cannot_be_renamed_keeps_a_node_from_starting() {
     for (args, text) in [
         (vec!["nonesuch", "x"], "there is no command 'nonesuch'"),
-        (vec!["keys", "get"], "the new name 'get' is another command's"),
-        (vec!["cluster", "x", "--cluster-enabled", "yes"], "by its own name"),
+        (vec!["keys", "get"], "the new name 'get' is already used by another command"),
+        (vec!["cluster", "x", "--cluster-enabled", "yes"], "under its original name"),
     ] {
         let error = refusal(&[vec!["--rename-command"], args].concat());
         assert!(error.contains(text), "{error}");

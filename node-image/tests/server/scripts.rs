@@ -286,6 +286,6 @@ fn the_debugger_can_only_be_switched_off() {
     assert_eq!(node.run::<String>(&["SCRIPT", "DEBUG", "no"]).unwrap(), "OK");
     for mode in ["YES", "SYNC"] {
         let error = node.run::<String>(&["SCRIPT", "DEBUG", mode]).unwrap_err();
-        assert!(error.to_string().contains("no debugger"), "{error}");
+        assert!(error.to_string().contains("debugging is not supported"), "{error}");
     }
 }

@@ -46,7 +46,7 @@ fn clients_that_know_no_cluster_see_what_one_server_does() {
     assert_eq!(crate::support::wire::transcript(shard.master(), SESSION), theirs);
     assert!(theirs.iter().any(|line| line.contains("GET other -> \"1\"")), "{theirs:#?}");
 
-    // The replica has the data of every database, and keeps it across a restart.
+    // The replica has the data of every database, and serves it after a failover.
     let mut nodes = shard.nodes;
     let offset = |node: &Process| node.report().offset;
     until("the replica has everything", || offset(&nodes[0]) == offset(&nodes[1]));

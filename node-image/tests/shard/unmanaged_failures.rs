@@ -1,4 +1,4 @@
-//! What nodes without an operator do when one of them is lost.
+//! Tests how an unmanaged cluster handles the loss of a node.
 
 use crate::support::wire::Wire;
 use crate::support::{Process, eventually, until};

@@ -1,4 +1,4 @@
-//! Requests that need more memory than there is cost no cold keys, and do not end the process.
+//! Tests that requests that exceed the available memory neither evict cold keys nor crash the process.
 
 use std::ops::Range;
 
