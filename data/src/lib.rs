@@ -1,8 +1,8 @@
-//! The data of a node, and the commands that work on data alone.
+//! A node's data structures, and the commands that operate only on data.
 //!
-//! This crate opens no sockets and no files, and does not depend on clients or clusters. The time, random numbers and
-//! directives are arguments of a command. One thread frees large values (`keyspace::LazyFree`); everything else runs on
-//! the caller's thread.
+//! This crate opens no sockets or files, and knows nothing about clients or clusters. Commands receive the
+//! time, random numbers and directives as arguments. Commands run on the caller's thread. Background threads
+//! free large values (`keyspace::LazyFree`), load snapshots, and read and compact cold values.
 
 pub mod active;
 pub mod command;

@@ -1,4 +1,4 @@
-//! The hash of HyperLogLogs, and of the filters of RedisBloom.
+//! The hash function used by HyperLogLogs and RedisBloom filters.
 
 /// `MurmurHash64A` by Austin Appleby.
 pub(crate) fn murmur(seed: u64, element: &[u8]) -> u64 {

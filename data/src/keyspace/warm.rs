@@ -1,7 +1,8 @@
-//! Loads what several commands will need into the processor's caches, before the first of them runs.
+//! Prefetches the memory that a batch of commands will need before the first command runs.
 //!
-//! A look-up follows pointers, and waits for the memory behind each. Here all look-ups take one step together, so they
-//! wait once for each step. No result depends on this module.
+//! A lookup follows a chain of pointers and can miss the CPU cache at each one. This module advances all
+//! lookups in lockstep, so the whole batch stalls only once per step. It is purely an optimization and never
+//! affects results.
 
 use arrayvec::ArrayVec;
 use kv_core::slot::{Slot, key_slot};
@@ -11,10 +12,10 @@ use super::pages::{KeyHash, Pages};
 use super::value::{Value, ZSet};
 use super::{Collection, Keyspace, ValueRef};
 
-/// The most keys or members that are loaded at once.
+/// Maximum number of keys or members prefetched at once.
 const MOST: usize = 64;
 
-/// A field of a hash, or a member of a set or a sorted set, that a command names.
+/// A hash field, set member or sorted set member that a command refers to.
 #[derive(Clone, Copy, Debug)]
 pub struct Member<'a> {
     /// The key of the collection.
@@ -24,10 +25,10 @@ pub struct Member<'a> {
 }
 
 impl Keyspace {
-    /// Loads the memory where keys are, or would be. Their addresses are remembered until [`Keyspace::forget`] is called,
-    /// which must happen before the bytes of `keys` change.
+    /// Prefetches the memory needed to look up `keys`. Their addresses are cached until [`Keyspace::forget`]
+    /// is called, which must happen before the bytes of `keys` change.
     pub fn warm<'k>(&mut self, db: usize, keys: impl Iterator<Item = &'k [u8]>) {
-        // While keys change their slots, the address of a key depends on whether it exists.
+        // During regrouping, a key's address depends on whether the key exists, so it cannot be cached.
         let found = self.dbs.get(db).and_then(Option::as_deref).filter(|_| !self.is_regrouping);
         let Some(found) = found else { return self.memo.forget() };
         let address = |key| {
@@ -39,8 +40,8 @@ impl Keyspace {
         self.warm_noted(db);
     }
 
-    /// This is no part of [`Keyspace::warm`], because a generic function is compiled in the crate that calls it, where the
-    /// methods of the tables would not be inlined.
+    /// Kept separate from [`Keyspace::warm`], because a generic function is compiled in the calling crate,
+    /// where the table methods would not be inlined.
     fn warm_noted(&self, db: usize) {
         let Some(db) = self.db(db) else { return };
         if let Some(active) = self.active() {
@@ -51,7 +52,7 @@ impl Keyspace {
         entries(addresses.filter_map(|address| db.pages(address)));
     }
 
-    /// [`key_slot`], which [`Keyspace::warm`] may have computed already.
+    /// Like [`key_slot`], but reuses the slot cached by [`Keyspace::warm`] if possible.
     #[inline]
     #[must_use]
     pub fn key_slot(&self, db: usize, key: &[u8]) -> Slot {
@@ -61,13 +62,13 @@ impl Keyspace {
         noted.map_or_else(|| key_slot(key), |noted| noted.slot)
     }
 
-    /// Forgets the addresses that [`Keyspace::warm`] remembered.
+    /// Clears the addresses cached by [`Keyspace::warm`].
     #[inline]
     pub fn forget(&mut self) {
         self.memo.forget();
     }
 
-    /// Calls `visit` with each item in order. The memory of their keys is loaded for many at a time.
+    /// Calls `visit` for each item in order, prefetching their keys in batches.
     pub fn for_each_key<'k, T>(
         &mut self,
         db: usize,
@@ -82,21 +83,22 @@ impl Keyspace {
         self.forget();
     }
 
-    /// Whether the members of a key gain from [`Keyspace::warm_members`]. Those of a small collection come with their key.
+    /// Whether a key benefits from [`Keyspace::warm_members`]. Small collections do not, because they are
+    /// prefetched with their key.
     #[must_use]
     pub fn has_many_members(&self, db: usize, key: &[u8]) -> bool {
         self.large(db, key).is_some()
     }
 
-    /// The value of a key, if it is a hash, a set or a sorted set that has outgrown one block.
+    /// Returns a key's value if it is a hash, set or sorted set with the large encoding.
     fn large(&self, db: usize, key: &[u8]) -> Option<ValueRef<'_>> {
         let db = self.db(db)?;
         let value = db.find(db.address(db.slot_of(key), key), key)?.1.value;
         (value.fields().is_some() || ZSet::of_ref(value).is_some_and(ZSet::is_large)).then_some(value)
     }
 
-    /// Loads members of large collections. `in_order` is for commands that also need the place of a member in the order of
-    /// a sorted set.
+    /// Prefetches members of large collections. Set `in_order` for commands that also need a member's
+    /// position in a sorted set.
     pub fn warm_members(&self, db: usize, members: &[Member<'_>], in_order: bool) {
         let mut fields: ArrayVec<(&Pages, KeyHash), MOST> = ArrayVec::new();
         let mut sorted: ArrayVec<(&ZSet, &[u8]), MOST> = ArrayVec::new();
@@ -113,7 +115,7 @@ impl Keyspace {
     }
 }
 
-/// Loads the entries with these hashes, and the beginnings of their values.
+/// Prefetches the entries with these hashes, and the start of each value.
 fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>) {
     let mut homes: ArrayVec<(&Page, u8), MOST> = ArrayVec::new();
     for (page, tag) in hashes.take(MOST).filter_map(|(pages, hash)| pages.home(hash)) {

@@ -1,11 +1,11 @@
-//! Watched keys (`WATCH`), with their last changes, and keys that clients wait for (`BLPOP`), with those that were
-//! written.
+//! Tracks changes to watched keys (`WATCH`) and to keys that clients are blocked on (`BLPOP`). An *arrival*
+//! is a key with blocked clients that has been written or removed.
 
 use std::collections::HashMap;
 
 use super::{At, Changes, Keyspace};
 
-/// The kind of a change to a key.
+/// The kind of change made to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The key is new.
@@ -17,18 +17,19 @@ pub enum Change {
 }
 
 impl Change {
-    /// The change when a key is written. `was_there` says whether it existed before.
+    /// Returns the kind of change for a write. `was_there` is whether the key already existed.
     #[inline]
     pub(super) fn written(was_there: bool) -> Self {
         if was_there { Self::Written } else { Self::Created }
     }
 }
 
-/// The beginning of a watch.
+/// The state at the start of a watch.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     serial: u64,
-    /// The key was missing or had expired, so neither its removal nor an expired key in its place is a change.
+    /// Whether the key was missing or expired. If so, removing it or replacing it with an expired key does
+    /// not count as a change.
     was_gone: bool,
 }
 
@@ -36,34 +37,34 @@ pub struct Ticket {
 #[derive(Clone, Copy, Debug, Default)]
 struct Watched {
     watchers: usize,
-    /// How many of the watchers wait for the key to be written.
+    /// Number of watchers that are blocked on the key.
     waiting: usize,
-    /// The key was written or removed since [`Keyspace::take_arrivals`] was last called.
+    /// Whether the key was written or removed since the last call to [`Keyspace::take_arrivals`].
     arrived: bool,
-    /// The serial number of the last change of this kind; 0 if there was none.
+    /// Serial numbers of the last write and the last removal, or 0 if there was none.
     written: u64,
     removed: u64,
 }
 
-/// All watched keys. Empty maps are removed, so that it can be seen quickly that nothing is watched.
+/// All watched keys. Empty maps are removed, so that checking whether anything is watched is cheap.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     dbs: HashMap<usize, HashMap<Box<[u8]>, Watched>>,
     /// The serial number of the last change.
     serial: u64,
-    /// The keys that the present command has touched.
+    /// The keys touched by the current command.
     touched: Vec<(usize, Box<[u8]>, Change)>,
     /// Whether to record all touched keys, not only watched ones.
     notes_all: bool,
-    /// Keys that clients wait for and that were written or removed, in this order.
+    /// Keys with blocked clients that have been written or removed, in the order of those changes.
     arrivals: Vec<(usize, Box<[u8]>)>,
-    /// All changes, if they are listed.
+    /// All changed keys, if change tracking is enabled.
     pub(super) changes: Option<Changes>,
 }
 
 impl Watches {
-    /// Records that the present command touches a key. This counts as a change if the command turns out to have changed
-    /// something.
+    /// Records that the current command touches a key. This only counts as a change if the command ends up
+    /// modifying data.
     #[inline]
     pub(super) fn touch(&mut self, db: usize, key: &[u8], change: Change) {
         if self.notes_all || !self.dbs.is_empty() || self.changes.is_some() {
@@ -79,12 +80,12 @@ impl Watches {
         }
     }
 
-    /// Forgets all touched keys but the first `count`.
+    /// Truncates the list of touched keys to `count`.
     pub(super) fn untouch(&mut self, count: usize) {
         self.touched.truncate(count);
     }
 
-    /// Records a change of a key.
+    /// Records a change to a key.
     pub(super) fn mark(&mut self, db: usize, key: &[u8], change: Change) {
         if let Some(changes) = &mut self.changes {
             changes.add(key);
@@ -98,14 +99,14 @@ impl Watches {
         self.call(db, key);
     }
 
-    /// Records in the list of changes that any key may have changed.
+    /// Marks all keys as changed for change tracking.
     pub(super) fn mark_all(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes.add_all();
         }
     }
 
-    /// Adds a key to the arrivals if clients wait for it.
+    /// Adds a key to the arrivals if any client is blocked on it.
     fn call(&mut self, db: usize, key: &[u8]) {
         let Some(watched) = self.dbs.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
         if watched.waiting > 0 && !std::mem::replace(&mut watched.arrived, true) {
@@ -120,7 +121,7 @@ impl Watches {
 }
 
 impl Keyspace {
-    /// Begins to watch a key. [`Keyspace::unwatch`] must be called as often.
+    /// Starts watching a key. Each call must be paired with a call to [`Keyspace::unwatch`].
     pub fn watch(&mut self, at: At, key: &[u8]) -> Ticket {
         let was_gone = !self.is_alive(at, key);
         let keys = self.watches.dbs.entry(at.db).or_default();
@@ -128,12 +129,12 @@ impl Keyspace {
         Ticket { serial: self.watches.serial, was_gone }
     }
 
-    /// Whether a key exists and has not expired, whatever the expiry mode is.
+    /// Whether a key exists and has not expired, regardless of the expiry mode.
     pub(super) fn is_alive(&self, at: At, key: &[u8]) -> bool {
         self.locate(at.db, key).is_some_and(|(_, _, entry)| !entry.is_expired(at.now))
     }
 
-    /// Ends a watch.
+    /// Stops watching a key.
     pub fn unwatch(&mut self, db: usize, key: &[u8]) {
         let Some(keys) = self.watches.dbs.get_mut(&db) else { return };
         if let Some(watched) = keys.get_mut(key) {
@@ -147,15 +148,15 @@ impl Keyspace {
         }
     }
 
-    /// Begins to wait for a key. From now on [`Keyspace::take_arrivals`] returns it when it is written or removed.
-    /// [`Keyspace::end_wait`] must be called as often.
+    /// Registers a blocked client on a key, so that [`Keyspace::take_arrivals`] reports when the key is
+    /// written or removed. Each call must be paired with a call to [`Keyspace::end_wait`].
     pub fn wait_for(&mut self, db: usize, key: &[u8]) {
         let watched = self.watches.dbs.entry(db).or_default().entry(key.into()).or_default();
         watched.watchers += 1;
         watched.waiting += 1;
     }
 
-    /// Ends a wait for a key.
+    /// Unregisters a blocked client from a key.
     pub fn end_wait(&mut self, db: usize, key: &[u8]) {
         if let Some(watched) = self.watches.dbs.get_mut(&db).and_then(|keys| keys.get_mut(key)) {
             watched.waiting -= 1;
@@ -163,12 +164,12 @@ impl Keyspace {
         self.unwatch(db, key);
     }
 
-    /// Adds a key to the arrivals as if it had been written, if clients wait for it.
+    /// If any client is blocked on a key, adds the key to the arrivals as if it had been written.
     pub fn call_waiting(&mut self, db: usize, key: &[u8]) {
         self.watches.call(db, key);
     }
 
-    /// Adds all keys that clients wait for to the arrivals again.
+    /// Adds all keys with blocked clients to the arrivals again.
     pub fn recall_arrivals(&mut self) {
         let Watches { dbs, arrivals, .. } = &mut self.watches;
         for (db, keys) in dbs {
@@ -180,15 +181,15 @@ impl Keyspace {
         }
     }
 
-    /// Whether any key that clients wait for was written or removed.
+    /// Whether any key with blocked clients has been written or removed.
     #[inline]
     #[must_use]
     pub fn has_arrivals(&self) -> bool {
         !self.watches.arrivals.is_empty()
     }
 
-    /// The keys that clients wait for and that were written or removed since the last call, with their databases. Each
-    /// key occurs once.
+    /// Returns the database and name of each key with blocked clients that was written or removed since the
+    /// last call, without duplicates.
     pub fn take_arrivals(&mut self) -> Vec<(usize, Box<[u8]>)> {
         let arrivals = std::mem::take(&mut self.watches.arrivals);
         for (db, key) in &arrivals {
@@ -199,7 +200,7 @@ impl Keyspace {
         arrivals
     }
 
-    /// Whether a key has changed since the watch began, or has expired since.
+    /// Whether a key has changed or expired since the watch started.
     #[must_use]
     pub fn changed_since(&self, at: At, key: &[u8], ticket: Ticket) -> bool {
         let Some(watched) = self.watches.dbs.get(&at.db).and_then(|keys| keys.get(key)) else { return true };
@@ -223,13 +224,13 @@ impl Keyspace {
         self.watches.notes_all
     }
 
-    /// The keys that the present command has touched: their databases, names and changes.
+    /// The keys touched by the current command, each with its database and kind of change.
     #[must_use]
     pub fn touched(&self) -> &[(usize, Box<[u8]>, Change)] {
         &self.watches.touched
     }
 
-    /// Called after a command. The keys that it has touched count as changed if `changed` is set.
+    /// Called after a command. If `changed` is set, marks the keys that it touched as changed.
     #[inline(always)]
     pub fn settle_touched(&mut self, changed: bool) {
         if !self.watches.touched.is_empty() {
@@ -258,7 +259,7 @@ impl Keyspace {
         }
     }
 
-    /// The number of watched keys. Keys that clients only wait for do not count.
+    /// The number of watched keys, excluding keys that only have blocked clients.
     #[must_use]
     pub fn watched_keys(&self) -> usize {
         let keys = self.watches.dbs.values().flat_map(HashMap::values);
@@ -337,7 +338,7 @@ mod tests {
         assert!(!changed_by(b"old", expired_key_comes(b"old")));
         assert!(!changed_by(b"new", expired_key_comes(b"new")));
         assert!(changed_by(b"a", expired_key_comes(b"a")));
-        // Removes the key like the stream of a master does.
+        // Remove the key as a replicated deletion would.
         assert!(!changed_by(b"old", |k| {
             k.set_expiry_mode(ExpiryMode::Ignore);
             assert!(k.remove(AT, b"old"));

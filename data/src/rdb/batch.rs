@@ -1,7 +1,8 @@
-//! Keys of a snapshot on their way into the keyspace.
+//! A batch of snapshot keys waiting to be inserted into the keyspace.
 //!
-//! A batch is inserted in the order of its slots, because other servers write keys in an order unrelated to their place here. A snapshot
-//! of a node has that order already, so most slots get all their keys at once, and their pages are made to size.
+//! Each batch is sorted by slot before insertion, because other servers write keys in an unrelated order. A
+//! node's own snapshots are already in slot order, so most slots receive all their keys at once and their
+//! pages can be preallocated at the right size.
 
 use std::ops::Range;
 
@@ -14,10 +15,10 @@ use super::{Content, RdbErrorKind, lzf};
 use crate::keyspace::value::Value;
 use crate::keyspace::{At, Coming, Keyspace, STRING_MAX, Stub, Usage};
 
-/// For how many keys the memory is loaded into the processor's caches together.
+/// Number of keys prefetched together.
 const AHEAD: usize = 32;
 
-/// What a snapshot says about a key, apart from its value.
+/// A key's metadata in a snapshot.
 #[derive(Clone, Copy)]
 pub(super) struct Properties {
     pub(super) db: usize,
@@ -26,7 +27,7 @@ pub(super) struct Properties {
     pub(super) dot: Option<Dot>,
 }
 
-/// Where a batch has the value of a key: among its bytes, or at this index among its objects.
+/// Where a batch stores a key's value: a range in its byte buffer, or an index into its objects.
 enum Held {
     Text(Range<usize>),
     Stub(Range<usize>),
@@ -73,7 +74,7 @@ impl Entry {
             Held::Stub(stub) => {
                 let load = |stub| keyspace.load_cold(at, key, stub, expire_at, usage);
                 if !Stub::from_bytes(part(bytes, stub)).is_some_and(load) {
-                    return Err(RdbErrorKind::Corrupt("a segment in the folder \"values\" is too short"));
+                    return Err(RdbErrorKind::Corrupt("a segment in the \"values\" directory is too short"));
                 }
             }
             Held::Object(index) => {
@@ -94,16 +95,16 @@ pub(super) struct Batch {
     entries: Vec<Entry>,
     bytes: Vec<u8>,
     objects: Vec<Option<Value>>,
-    /// The indices of the entries whose texts are still compressed.
+    /// Indices of the entries whose strings are still compressed.
     packed: Vec<(usize, Packing)>,
     is_unsorted: bool,
-    /// While the batch is filled: the memory that it will take when it is decompressed.
+    /// The batch's expected size after decompression. Only valid while the batch is being filled.
     pub(super) memory: usize,
     /// The offset of a string that cannot be decompressed.
     pub(super) damage: Option<u64>,
 }
 
-/// The place of the next key in a batch.
+/// A handle for adding the next key to a batch.
 pub(super) struct Room<'a> {
     pub(super) batch: &'a mut Batch,
     pub(super) slot: Slot,
@@ -112,7 +113,7 @@ pub(super) struct Room<'a> {
 }
 
 impl Room<'_> {
-    /// `packing` is for a text that is compressed.
+    /// Adds the key with its value. `packing` is set if the value is a compressed string.
     #[inline]
     pub(super) fn add(self, content: Content<'_>, packing: Option<Packing>) {
         let batch = &mut *self.batch;
@@ -123,7 +124,7 @@ impl Room<'_> {
                 Held::Text(batch.copy(text))
             }
             (Content::Text(text), None) => batch.keep_text(text),
-            // No key may hold an empty collection, but files of old servers contain some.
+            // Keys must not hold empty collections, but files from old servers may contain them.
             (Content::Collection(value), _) if value.is_empty_collection() => return,
             (Content::Collection(value), _) => batch.keep(value),
         };
@@ -153,7 +154,7 @@ impl Batch {
         self.bytes.len() - bytes.len()..self.bytes.len()
     }
 
-    /// A string that is too long for a page gets its own block at once.
+    /// Stores a string. If it is too long to be inline, it gets its own allocation right away.
     #[inline]
     fn keep_text(&mut self, text: &[u8]) -> Held {
         if text.len() <= STRING_MAX { Held::Text(self.copy(text)) } else { self.keep(Value::string(text)) }
@@ -165,13 +166,13 @@ impl Batch {
         Held::Object(self.objects.len() - 1)
     }
 
-    /// Whether keys come in the order of their slots, and this slot is a further one.
+    /// Whether the batch is in slot order and this slot comes after its last one.
     #[inline]
     pub(super) fn ends_before(&self, db: usize, slot: Slot) -> bool {
         !self.is_unsorted && self.entries.last().is_some_and(|last| last.place() < (db, slot))
     }
 
-    /// Does the work that needs no keyspace, unless it is done: decompresses and sorts.
+    /// Decompresses and sorts the batch, which needs no keyspace access. Does nothing if already done.
     pub(super) fn prepare(&mut self) {
         let (mut packed, mut text) = (std::mem::take(&mut self.packed), Vec::new());
         for (index, Packing { len, offset }) in packed.drain(..) {
@@ -192,7 +193,7 @@ impl Batch {
         }
     }
 
-    /// Moves all keys into the keyspace. After an error the keyspace is of no use.
+    /// Moves all keys into the keyspace. After an error, the keyspace must be discarded.
     pub(super) fn insert(&mut self, keyspace: &mut Keyspace, now: u64) -> Result<(), RdbErrorKind> {
         self.prepare();
         let inserted = if self.damage.is_some() { Err(NOT_LZF) } else { self.insert_all(keyspace, now) };

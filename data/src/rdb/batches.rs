@@ -1,5 +1,5 @@
-//! Loads a snapshot on several threads. The caller's thread reads keys into a batch. Each full batch gets a thread, which decompresses it
-//! beside the others. Batches are inserted one at a time, in their order.
+//! Multi-threaded snapshot loading. The caller's thread reads keys into batches, and each full batch is
+//! decompressed in parallel on its own thread. Batches are then inserted one at a time, in order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,16 +14,19 @@ use super::{RdbError, RdbErrorKind};
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::Spilling;
 
-/// How many full batches there are at most. More would only wait for the reader or the keyspace.
+/// Maximum number of full batches in flight. More would not help, because reading and insertion are
+/// sequential.
 const THREADS: usize = 3;
-/// The memory of a batch. With small keys it has a few for each slot.
+/// Maximum batch size in bytes. With small keys, this gives a few keys per slot.
 const BATCH: usize = 8 << 20;
-/// A keyspace that spills has little memory to spare: each batch takes this part of it at most.
+/// With tiering, memory is scarce, so a batch uses at most 1/`BATCH_PART` of the memory budget.
 const BATCH_PART: usize = 256;
-/// While the data is small, so are the batches: they take this part of what came before them, or the smallest size.
+/// Batches grow with the data: each is 1/`GROWTH_PART` of the data loaded so far, but at least `SMALLEST`
+/// bytes.
 const GROWTH_PART: usize = 64;
 const SMALLEST: usize = 256 * 1024;
-/// Keys in the order of their slots need no large batch. It ends with a slot, once it has this part of its size.
+/// Keys in slot order do not need large batches. A sorted batch is cut at the first slot boundary after it
+/// reaches 1/`SORTED_PART` of the batch size.
 const SORTED_PART: usize = 4;
 
 /// The keyspace that is being loaded.
@@ -38,14 +41,14 @@ pub(super) struct Inserter {
 }
 
 impl Inserter {
-    /// Lets values go to the disk, if there is one, until the data is within its budget.
+    /// Spills values to disk, if tiering is enabled, until the data is within its memory budget.
     pub(super) fn make_room(&mut self) -> Result<(), RdbErrorKind> {
         let spilled = self.keyspace.spill_loaded(&mut self.spilling, &mut self.floor, self.now);
         spilled.map_err(|error| RdbErrorKind::Io(io::Error::other(error)))
     }
 }
 
-/// What the threads share. The inserter is locked before a batch.
+/// State shared between the threads. Lock order: the inserter first, then a batch.
 pub(super) struct Shared {
     inserter: Mutex<Inserter>,
     full: [Mutex<Batch>; THREADS],
@@ -69,7 +72,8 @@ impl Shared {
         lock(self.full.get(number % THREADS).unwrap_or(&self.full[0]))
     }
 
-    /// Returns when the batch with this number is inserted, and all before it. An error goes to the thread that meets it.
+    /// Blocks until batch `number` and all earlier batches have been inserted. An error is returned to
+    /// whichever thread encounters it.
     fn complete(&self, number: usize) -> Result<(), RdbErrorKind> {
         self.batch(number).prepare();
         let inserter = &mut *lock(&self.inserter);
@@ -90,7 +94,7 @@ pub(super) struct Batches<'scope, 'env> {
     threads: VecDeque<ScopedJoinHandle<'scope, Result<(), RdbErrorKind>>>,
     groups: KeyGroups,
     filling: Batch,
-    /// The number and the memory of all full batches so far.
+    /// The count and total size of the batches submitted so far.
     count: usize,
     memory: usize,
     largest: usize,
@@ -105,7 +109,7 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         Self { shared, scope, threads, groups, filling: Batch::default(), count: 0, memory: 0, largest }
     }
 
-    /// The inserter, once it has inserted all full batches.
+    /// Waits until all full batches have been inserted, then returns the inserter.
     pub(super) fn inserter(&mut self) -> Result<MutexGuard<'env, Inserter>, RdbErrorKind> {
         if self.filling.memory > self.size() {
             self.pass_on()?;
@@ -113,7 +117,7 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         self.wait(0).map(|()| lock(&self.shared.inserter))
     }
 
-    /// Where the value of the next key goes.
+    /// Returns a handle for adding the next key's value.
     #[inline]
     pub(super) fn room_for<'a>(
         &'a mut self,
@@ -127,13 +131,13 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         Ok(Room { batch: &mut self.filling, slot, key, properties })
     }
 
-    /// Returns when all keys are in the keyspace.
+    /// Blocks until all keys are in the keyspace.
     pub(super) fn finish(&mut self) -> Result<(), RdbErrorKind> {
         self.wait(0)?;
         self.shared.complete(self.submit())
     }
 
-    /// After an error: a string before it that cannot be decompressed.
+    /// Called after an error. Returns the earliest decompression failure that precedes it, if any.
     pub(super) fn earlier_damage(&mut self) -> Option<RdbError> {
         let damage = |batch: &mut Batch| {
             batch.prepare();
@@ -143,13 +147,13 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         full.chain(damage(&mut self.filling)).min().map(|offset| RdbError { offset, kind: NOT_LZF })
     }
 
-    /// The memory at which a batch is full.
+    /// The size in bytes at which a batch is full.
     #[inline]
     fn size(&self) -> usize {
         (self.memory / GROWTH_PART).max(SMALLEST).min(self.largest)
     }
 
-    /// Waits until so many threads are left.
+    /// Waits until at most `left` threads remain.
     fn wait(&mut self, left: usize) -> Result<(), RdbErrorKind> {
         while self.threads.len() > left
             && let Some(thread) = self.threads.pop_front()
@@ -159,7 +163,8 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         Ok(())
     }
 
-    /// Puts the present batch among the full ones, and returns its number. The thread of the batch in its place must have ended.
+    /// Moves the current batch into the ring of full batches and returns its number. The thread for the batch
+    /// that it replaces must have finished.
     fn submit(&mut self) -> usize {
         self.memory += self.filling.memory;
         std::mem::swap(&mut *self.shared.batch(self.count), &mut self.filling);
@@ -168,7 +173,8 @@ impl<'scope, 'env> Batches<'scope, 'env> {
     }
 
     fn pass_on(&mut self) -> Result<(), RdbErrorKind> {
-        // A batch with a huge value goes alone, so that few such values wait to be spilled.
+        // Process a batch with a huge value on its own, to limit how many such values are waiting to be
+        // spilled.
         self.wait(if self.filling.memory > 2 * self.largest { 0 } else { THREADS - 1 })?;
         let (shared, number) = (self.shared, self.submit());
         let thread = std::thread::Builder::new().name("kv-load".into());

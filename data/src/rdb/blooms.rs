@@ -15,20 +15,20 @@ use super::{RdbError, redis_blooms};
 use crate::keyspace::value::Bloom;
 use crate::keyspace::value::bloom::{Layer, Plan, Scheme};
 
-/// The id of the module's type: `bloomfltr` in nine characters of six bits, and the version 1 in ten bits.
+/// The module type ID: `bloomfltr` as nine 6-bit characters, followed by version 1 in 10 bits.
 pub(super) const ID: u64 = 0x6e5a_2899_f96d_ac01;
 
-/// The types of a module's items.
+/// Type tags for the items in a module value.
 pub(super) const END: u8 = 0;
 pub(super) const UNSIGNED: u8 = 2;
 pub(super) const DOUBLE: u8 = 4;
 pub(super) const STRING: u8 = 5;
 
-/// The head of an array: its version, the number of bytes in 8 bytes, of probes in 4, and the seed.
+/// Size of a layer header: the version, an 8-byte length, a 4-byte probe count and the seed.
 const HEAD: usize = 1 + 8 + 4 + 32;
 const HEAD_VERSION: u8 = 1;
 
-/// The id of the module's type that a filter is written as.
+/// Returns the module type ID under which a filter is written.
 pub(super) fn id_of(bloom: &Bloom) -> u64 {
     match bloom.plan().scheme {
         Scheme::Valkey => ID,
@@ -41,7 +41,7 @@ pub(super) fn push_double(out: &mut Vec<u8>, number: f64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// Takes the bytes of a number from the front.
+/// Consumes `N` bytes from the front of `rest`.
 pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     rest.split_off(..N)?.try_into().ok()
 }
@@ -51,7 +51,8 @@ pub(super) fn push_unsigned(out: &mut Vec<u8>, number: u64) {
     push_length(out, usize::try_from(number).unwrap_or(usize::MAX));
 }
 
-/// The bytes of a filter behind the id, in blocks. Those with bits are shared with the filter.
+/// Serializes a filter, excluding the module type ID, as a list of blocks. The bit array blocks are shared
+/// with the filter.
 #[must_use]
 pub fn bloom_blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
     if bloom.plan().scheme == Scheme::Redis {
@@ -80,16 +81,16 @@ pub fn bloom_blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
     blocks
 }
 
-/// Reads the type of an item, which must be `wanted`.
+/// Reads an item's type tag, and fails unless it is `wanted`.
 pub(super) fn expect<R: BufRead>(source: &mut Source<R>, wanted: u8) -> Result<&mut Source<R>, RdbError> {
     if source.length()? == u64::from(wanted) {
         Ok(source)
     } else {
-        Err(source.corrupt("an item of a Bloom filter has another type than it must"))
+        Err(source.corrupt("a Bloom filter item has an unexpected type"))
     }
 }
 
-/// Reads a filter behind the id. Returns `None` if it is not valid.
+/// Reads the filter that follows the module type ID. Returns `None` if it is invalid.
 pub(super) fn bloom<R: BufRead>(
     source: &mut Source<R>,
     text: &mut Vec<u8>,
@@ -118,7 +119,7 @@ pub(super) fn bloom<R: BufRead>(
     Ok(plan.and_then(|plan| Bloom::of(plan, layers, in_last)))
 }
 
-/// The seed and the array that a string holds.
+/// Decodes a seed and a layer from a string item.
 fn layer(text: &[u8], capacity: u64) -> Option<([u8; 32], Layer)> {
     let (bytes, rest) = text.strip_prefix(&[HEAD_VERSION])?.split_first_chunk()?;
     let (probes, rest) = rest.split_first_chunk()?;

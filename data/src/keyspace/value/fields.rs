@@ -1,4 +1,5 @@
-//! The fields of a large hash, or the members of a large set, in [`Pages`]. Members are fields with empty values.
+//! Stores the fields of a large hash or the members of a large set in [`Pages`]. Set members are fields with
+//! empty values.
 
 use super::Seed;
 use super::counts::Counts;
@@ -13,10 +14,10 @@ use crate::keyspace::pages::{KeyHash, Owner, Pages, Place};
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Fields {
     pages: Pages,
-    /// The number of entries of each page, so that an entry can be found by its position.
+    /// Entry count per page, used to look up an entry by position.
     counts: Counts,
     hasher: Hasher,
-    /// The fields that expire, if there are any. Their entries have the times, too.
+    /// Index of the expiring fields, if any. Each field's entry also stores its expiry time.
     deadlines: Option<Box<Deadlines>>,
 }
 
@@ -66,7 +67,7 @@ impl Fields {
         self.pages.len()
     }
 
-    /// The pages among which a field is or would be, and its hash.
+    /// Returns the page table and a field's hash.
     #[inline]
     pub(in crate::keyspace) fn pages_with(&self, field: &[u8]) -> (&Pages, KeyHash) {
         (&self.pages, self.hasher.hash(field))
@@ -86,12 +87,12 @@ impl Fields {
         self.pages.entry(self.find(field)?).map(|entry| texts(entry).1)
     }
 
-    /// The value of a field, and when it expires (0: never).
+    /// Returns a field's value and expiry time (0 if it has no TTL).
     pub(super) fn get_expiring(&self, field: &[u8]) -> Option<(&[u8], u64)> {
         self.pages.entry(self.find(field)?).map(|entry| (texts(entry).1, entry.expire_at))
     }
 
-    /// Sets a field, and when it expires (0: never). Returns whether it is a new one.
+    /// Sets a field and its expiry time (0 for no TTL). Returns whether the field is new.
     pub(super) fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
         let hash = self.hasher.hash(field);
         let found = self.pages.find(hash, field);
@@ -105,7 +106,7 @@ impl Fields {
         found.is_none()
     }
 
-    /// Sets when a field expires (0: never), if it exists.
+    /// Sets the expiry time of an existing field, where 0 removes the TTL.
     pub(super) fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
         let hash = self.hasher.hash(field);
         let Some(place) = self.pages.find(hash, field) else { return };
@@ -114,18 +115,18 @@ impl Fields {
         self.recount(self.pages.page_of(hash));
     }
 
-    /// The fields that expire, if there are any.
+    /// The index of expiring fields, if any.
     #[inline]
     pub(super) fn deadlines(&self) -> Option<&Deadlines> {
         self.deadlines.as_deref()
     }
 
-    /// All fields with their values and times, in no particular order.
+    /// Iterates over all fields with their values and expiry times, in no particular order.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8], u64)> {
         self.pages.iter().map(|entry| (entry.key, texts(entry).1, entry.expire_at))
     }
 
-    /// Removes a field. Returns whether there was one.
+    /// Removes a field. Returns whether it existed.
     pub(super) fn remove(&mut self, field: &[u8]) -> bool {
         let place = self.find(field);
         place.into_iter().for_each(|place| self.remove_at(place));
@@ -142,7 +143,7 @@ impl Fields {
         self.recount(place.page);
     }
 
-    /// Removes the field at a position below the length, and returns it.
+    /// Removes and returns the field at `index`.
     pub(super) fn take_nth(&mut self, index: usize) -> Option<Box<[u8]>> {
         let place = self.place(index)?;
         let field = self.pages.entry(place)?.key.into();
@@ -172,7 +173,7 @@ impl Fields {
         Some(Place { page, index })
     }
 
-    /// The field at a position below the length, with its value. Any change of the collection can change positions.
+    /// Returns the field at `index` and its value. Any change to the collection may change the indices.
     pub(super) fn nth(&self, index: usize) -> Option<(&[u8], &[u8])> {
         self.pages.entry(self.place(index)?).map(texts)
     }
@@ -182,8 +183,8 @@ impl Fields {
         self.pages.iter().map(texts)
     }
 
-    /// Shows at least `count` fields, in whole pages. Returns the next cursor, or 0 at the end. A field that exists
-    /// during the whole scan is shown, whatever else changes.
+    /// Visits at least `count` fields, a whole page at a time. Returns the next cursor, or 0 at the end. A
+    /// field that exists for the whole scan is always visited, regardless of concurrent changes.
     pub(super) fn scan(&self, mut cursor: u64, count: usize, mut show: impl FnMut(&[u8], &[u8])) -> u64 {
         let mut seen = 0;
         loop {
@@ -197,17 +198,17 @@ impl Fields {
         }
     }
 
-    /// Begins to show all fields in parts.
+    /// Starts an incremental traversal of all fields.
     pub(super) fn set_tap(&mut self, tap: Tap, element: for<'a> fn(&'a [u8], &'a [u8], u64) -> Element<'a>) {
         self.hasher.shown.set(PagesShown::new(tap, &mut self.hasher.numbers, element));
     }
 
-    /// The tap of a reader, if there is one.
+    /// Returns a reader's tap, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         self.hasher.shown.tap(reader)
     }
 
-    /// Shows the next pages. Returns whether any were left.
+    /// Emits the next few pages to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         const PAGES: usize = 4;
         let Some(shown) = self.hasher.shown.get(reader) else { return false };
@@ -216,7 +217,7 @@ impl Fields {
         pages.by_ref().count() > 0
     }
 
-    /// Bytes that it takes.
+    /// Memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         size_of::<Self>()
             + self.pages.memory()

@@ -12,8 +12,8 @@ use super::parted::Parted;
 use super::{Seed, Text, WALK_FROM};
 use crate::keyspace::compaction::{Mover, Progress, Within};
 
-/// A map of fields to values. Fields may expire; the methods here include those that have, [`Unexpired`](super::Unexpired)
-/// leaves them out.
+/// A map from fields to values. Fields may have a TTL. The methods of this type include expired fields,
+/// whereas [`Unexpired`](super::Unexpired) hides them.
 #[derive(Clone, Debug)]
 pub struct Hash(Form);
 
@@ -30,7 +30,7 @@ impl Default for Hash {
 }
 
 impl Hash {
-    /// A large one without fields.
+    /// Creates an empty hash with the large encoding.
     pub(super) fn seeded(seed: Seed) -> Self {
         Self(Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))))
     }
@@ -48,13 +48,13 @@ impl Hash {
         if let Form::Table(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
-    /// The block of a small one.
+    /// The packed block, if the hash uses the small encoding.
     #[inline]
     pub(super) fn packed(&self) -> Option<&Packed> {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
     }
 
-    /// The table of a large one that is not in parts.
+    /// The table, if the hash uses the large encoding and is not chunked.
     #[inline]
     pub(super) fn fields(&self) -> Option<&Fields> {
         if let Form::Table(fields) = &self.0 { fields.whole() } else { None }
@@ -69,7 +69,7 @@ impl Hash {
         }
     }
 
-    /// Whether it has no fields.
+    /// Whether the hash has no fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -84,7 +84,7 @@ impl Hash {
         }
     }
 
-    /// Sets a field, which then does not expire. Returns whether it is a new one.
+    /// Sets a field and clears its TTL. Returns whether the field is new.
     pub fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
         self.set_within(Limits::current(), field, value)
     }
@@ -108,7 +108,8 @@ impl Hash {
         fields.set(field, value)
     }
 
-    /// Sets a field, and when it expires in Unix milliseconds (0: never). Returns whether it is a new one.
+    /// Sets a field and its expiry time in Unix milliseconds (0 for no TTL). Returns whether the field is
+    /// new.
     pub fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
         match expire_at {
             0 => self.set(field, value),
@@ -116,14 +117,14 @@ impl Hash {
         }
     }
 
-    /// Sets when a field expires (0: never), if it exists.
+    /// Sets the expiry time of an existing field, where 0 removes the TTL.
     pub fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
         if let Some(fields) = self.table() {
             fields.set_expiry(field, expire_at);
         }
     }
 
-    /// The value of a field, and when it expires (0: never).
+    /// Returns a field's value and expiry time (0 if it has no TTL).
     #[must_use]
     pub fn get_expiring(&self, field: &[u8]) -> Option<(Text<'_>, u64)> {
         match &self.0 {
@@ -132,7 +133,7 @@ impl Hash {
         }
     }
 
-    /// The fields with their values, and when they expire (0: never), in no particular order.
+    /// Iterates over the fields with their values and expiry times (0 for no TTL), in no particular order.
     pub fn entries(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>, u64)> {
         match &self.0 {
             Form::Packed(_) => Either::Left(self.iter().map(|(field, value)| (field, value, 0))),
@@ -142,26 +143,26 @@ impl Hash {
         }
     }
 
-    /// When the first field expires; 0 if none does.
+    /// The earliest field expiry time, or 0 if no field has a TTL.
     #[inline]
     #[must_use]
     pub fn first_expiry(&self) -> u64 {
         if let Form::Table(fields) = &self.0 { fields.first_expiry() } else { 0 }
     }
 
-    /// The fields that expire, each after its time, the earliest first.
+    /// Iterates over the fields with a TTL as (expiry time, field) pairs, earliest first.
     pub fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let table = if let Form::Table(fields) = &self.0 { Some(fields) } else { None };
         table.into_iter().flat_map(|fields| fields.expiring())
     }
 
-    /// The fields that have expired at `now`, the earliest first.
+    /// Iterates over the fields that have expired by `now`, earliest first.
     pub fn expired(&self, now: u64) -> impl Iterator<Item = &[u8]> {
         let due = (1..now).contains(&self.first_expiry()).then(|| self.expiring()).into_iter().flatten();
         due.take_while(move |(time, _)| *time < now).map(|(_, field)| field)
     }
 
-    /// Makes the hash a table, because only a table has room for times.
+    /// Converts the hash to a table, the only encoding that can store expiry times.
     fn table(&mut self) -> Option<&mut Large<Fields>> {
         if matches!(self.0, Form::Packed(_)) {
             self.grow();
@@ -169,7 +170,7 @@ impl Hash {
         if let Form::Table(fields) = &mut self.0 { Some(fields) } else { None }
     }
 
-    /// Changes from the packed form to a table.
+    /// Converts the packed encoding to a table.
     fn grow(&mut self) {
         let mut fields = Box::<Large<Fields>>::default();
         for (field, value) in self.iter() {
@@ -178,7 +179,7 @@ impl Hash {
         self.0 = Form::Table(fields);
     }
 
-    /// Removes a field. Returns whether there was one.
+    /// Removes a field. Returns whether it existed.
     pub fn remove(&mut self, field: &[u8]) -> bool {
         match &mut self.0 {
             Form::Packed(packed) => {
@@ -199,7 +200,7 @@ impl Hash {
         }
     }
 
-    /// The field at a position below the length. Any change of the hash can change positions.
+    /// Returns the field at `index`. Any change to the hash may change the indices.
     #[must_use]
     pub fn nth(&self, index: usize) -> Option<(Text<'_>, Text<'_>)> {
         match &self.0 {
@@ -208,7 +209,7 @@ impl Hash {
         }
     }
 
-    /// The fields at these positions below the length. A position may occur more than once.
+    /// Returns the fields at `positions`, which must be in range and may contain duplicates.
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<(Text<'_>, Text<'_>)> {
         let is_small = matches!(self.0, Form::Packed(_));
@@ -219,7 +220,7 @@ impl Hash {
         positions.iter().filter_map(|index| self.nth(*index)).collect()
     }
 
-    /// Shows about `count` fields. Returns the next cursor, or 0 at the end.
+    /// Visits about `count` fields. Returns the next cursor, or 0 at the end.
     pub fn scan(&self, cursor: u64, count: usize, mut show: impl FnMut(&[u8], &[u8])) -> u64 {
         match &self.0 {
             Form::Packed(_) => {
@@ -237,12 +238,12 @@ impl Hash {
         }
     }
 
-    /// Whether the hash is large enough to be shown in parts.
+    /// Whether the hash is large enough for incremental traversal.
     pub(super) fn can_tap(&self) -> bool {
         matches!(self.0, Form::Table(_))
     }
 
-    /// Begins to show the hash in parts.
+    /// Starts an incremental traversal of the hash.
     pub(super) fn set_tap(&mut self, tap: Tap) {
         if let Form::Table(fields) = &mut self.0 {
             fields.set_tap(tap, |field, value, expire_at| match expire_at {
@@ -256,12 +257,12 @@ impl Hash {
         if let Form::Table(fields) = &self.0 { fields.tap(reader) } else { None }
     }
 
-    /// Shows a few more fields. Returns whether any were left.
+    /// Emits a few more fields to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         if let Form::Table(fields) = &mut self.0 { fields.show_more(reader) } else { false }
     }
 
-    /// About how many blocks of memory the hash has.
+    /// Approximate number of allocations that the hash owns.
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
             Form::Packed(_) => 1,

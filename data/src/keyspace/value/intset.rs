@@ -1,15 +1,15 @@
-//! Small sets of whole numbers. They are sorted, and each takes as many bytes as the widest one needs.
+//! Small sets of integers, stored as a sorted array. All elements use the width of the widest one.
 
 use crate::keyspace::compaction::Mover;
 
-/// Bytes in front of the numbers. They hold the width.
+/// Size of the header, which holds the element width.
 const HEADER: usize = 1;
 
-/// Numbers in one block, the lowest first. An empty set takes no memory.
+/// Integers in ascending order, in a single allocation. An empty set does not allocate.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IntSet(Box<[u8]>);
 
-/// The least width that holds a number: 2, 4 or 8 bytes.
+/// The smallest width that fits a number: 2, 4 or 8 bytes.
 fn width_of(number: i64) -> usize {
     if i16::try_from(number).is_ok() {
         2
@@ -38,12 +38,12 @@ impl IntSet {
         self.0.get(HEADER..).unwrap_or_default()
     }
 
-    /// How many numbers there are.
+    /// The number of elements.
     pub(super) fn len(&self) -> usize {
         self.numbers().len() / self.width()
     }
 
-    /// Bytes of the block.
+    /// Size of the allocation in bytes.
     pub(super) fn size(&self) -> usize {
         self.0.len()
     }
@@ -54,12 +54,12 @@ impl IntSet {
         self.numbers().get(start..start + self.width()).map(number)
     }
 
-    /// The numbers, the lowest first.
+    /// Iterates over the numbers in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = i64> {
         self.numbers().chunks_exact(self.width()).map(number)
     }
 
-    /// The position of a number, or as an error the position at which to insert it.
+    /// Binary search. Returns `Ok` with the number's position, or `Err` with its insertion point.
     fn search(&self, wanted: i64) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -78,7 +78,7 @@ impl IntSet {
         self.search(wanted).is_ok()
     }
 
-    /// Adds a number. Returns whether it is a new one.
+    /// Adds a number. Returns whether it is new.
     pub(super) fn insert(&mut self, new: i64) -> bool {
         let Err(index) = self.search(new) else { return false };
         let width = self.width().max(width_of(new));
@@ -107,7 +107,7 @@ impl IntSet {
         self.0 = block.into_boxed_slice();
     }
 
-    /// Removes a number. Returns whether there was one.
+    /// Removes a number. Returns whether it was present.
     pub(super) fn remove(&mut self, number: i64) -> bool {
         let Ok(index) = self.search(number) else { return false };
         let width = self.width();

@@ -1,4 +1,4 @@
-//! The large encodings of hashes, sets and sorted sets, whether they are all in memory or in parts.
+//! A common interface to large hashes, sets and sorted sets, whether they are fully in memory or chunked.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use super::parted::Parted;
 use super::scored::Scored;
 use crate::keyspace::compaction::{Mover, Progress, Within};
 
-/// A large collection: all in memory as a `T`, or in parts.
+/// A large collection, either fully in memory as a `T` or split into chunks.
 #[derive(Clone, Debug)]
 pub(super) enum Large<T> {
     Whole(T),
@@ -40,7 +40,7 @@ impl<T> Large<T> {
     }
 }
 
-/// What is the same for both kinds.
+/// Implements the methods that `Large<Fields>` and `Large<Scored>` have in common.
 macro_rules! common {
     ($($type:ty)*) => {$(
         impl Large<$type> {
@@ -66,7 +66,7 @@ macro_rules! common {
                 }
             }
 
-            /// Bytes that it takes. Parts are counted together with those of other collections.
+            /// Memory usage in bytes. Excludes chunks, which are accounted for centrally.
             #[inline]
             pub(super) fn memory(&self) -> usize {
                 self.whole().map_or(size_of::<Self>() + size_of::<Parted>(), <$type>::memory)
@@ -139,7 +139,7 @@ impl Large<Fields> {
         }
     }
 
-    /// When the first field expires; 0 if none does.
+    /// The earliest field expiry time, or 0 if no field has a TTL.
     #[inline]
     pub(super) fn first_expiry(&self) -> u64 {
         match self {
@@ -148,7 +148,7 @@ impl Large<Fields> {
         }
     }
 
-    /// The fields that expire, each after its time, the earliest first.
+    /// Iterates over the fields with a TTL as (expiry time, field) pairs, earliest first.
     pub(super) fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
         match self {
             Self::Whole(fields) => {

@@ -1,8 +1,9 @@
-//! The sizes up to which collections keep their compact forms.
+//! Size limits for the compact encodings of collections.
 
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
-/// The most elements of a compact form, whatever the directives say. Operations on it take longer with each element.
+/// Hard cap on the number of elements in a compact encoding, regardless of the directives, because operations
+/// on it take linear time.
 const COMPACT_MAX: usize = 1 << 15;
 
 /// The thresholds that can be set in redis.conf.
@@ -12,7 +13,8 @@ pub struct Limits {
     pub hash_entries: usize,
     /// `hash-max-listpack-value`, in bytes
     pub hash_value: usize,
-    /// `list-max-listpack-size`: elements, or, if it is negative, a size from -1 (4 kB) to -5 (64 kB)
+    /// `list-max-listpack-size`: an element count if positive, or a size from -1 (4 kB) to -5 (64 kB) if
+    /// negative
     pub list_size: i64,
     /// `set-max-intset-entries`
     pub set_integers: usize,
@@ -24,9 +26,9 @@ pub struct Limits {
     pub zset_entries: usize,
     /// `zset-max-listpack-value`, in bytes
     pub zset_value: usize,
-    /// `stream-node-max-bytes`; 0: no limit
+    /// `stream-node-max-bytes`, or 0 for no limit
     pub stream_bytes: usize,
-    /// `stream-node-max-entries`; 0: no limit
+    /// `stream-node-max-entries`, or 0 for no limit
     pub stream_entries: usize,
 }
 
@@ -50,8 +52,8 @@ impl Default for Limits {
     }
 }
 
-/// The limits of the process. They only choose the form of a collection, never its content. So a thread that reads an
-/// old value does no harm.
+/// The process-wide limits. They affect only a collection's encoding, never its contents, so reading a stale
+/// value is harmless.
 struct Current {
     hash_entries: AtomicUsize,
     hash_value: AtomicUsize,
@@ -79,7 +81,7 @@ static CURRENT: Current = Current {
 };
 
 impl Limits {
-    /// The present limits of the process.
+    /// Returns the current process-wide limits.
     #[must_use]
     pub fn current() -> Self {
         Self {
@@ -96,7 +98,7 @@ impl Limits {
         }
     }
 
-    /// Makes these the limits of the process. A collection follows them when it grows next.
+    /// Installs these limits process-wide. They apply to an existing collection the next time it grows.
     pub fn make_current(self) {
         let count = |number: usize| number.min(COMPACT_MAX);
         CURRENT.hash_entries.store(count(self.hash_entries), Ordering::Relaxed);
@@ -111,7 +113,7 @@ impl Limits {
         CURRENT.stream_entries.store(self.stream_entries, Ordering::Relaxed);
     }
 
-    /// The most elements and the most bytes of a list in one block.
+    /// The maximum element count and byte size of a small list.
     pub(super) fn list(self) -> (usize, usize) {
         const KB: usize = 1024;
         match self.list_size {

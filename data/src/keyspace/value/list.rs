@@ -13,11 +13,12 @@ use super::part::{ChunksShown, Reader, Tap, Tapped};
 use super::parted::Parted;
 use crate::keyspace::compaction::{Mover, Progress, Within};
 
-/// The size in bytes from which a chunk takes no more elements. The time of an operation within a chunk grows with its
-/// size. Therefore this limit is below the size up to which a list counts as small.
+/// Size in bytes at which a chunk stops accepting elements. Operations within a chunk take linear time, so
+/// this is lower than the size limit for small lists.
 const CHUNK_BYTES: usize = 1024;
 
-/// A list of this many chunks keeps those at its ends at their full size, so that a push or a pop needs no new block.
+/// A list with at least this many chunks allocates its first and last chunks at full size, so that pushes and
+/// pops do not reallocate.
 const MANY_CHUNKS: usize = 32;
 
 /// An end of a list.
@@ -44,12 +45,12 @@ enum Form {
 struct Chunks {
     chunks: VecDeque<Packed>,
     len: usize,
-    /// Bytes of the chunks.
+    /// Total size of the chunks in bytes.
     bytes: usize,
-    /// Whether it outgrew the limit of a small list.
+    /// Whether the list has exceeded the small-list limit.
     is_large: bool,
     shown: Tapped<ChunksShown>,
-    /// If there are parts, they have all elements.
+    /// The tiered representation. If set, it holds all elements.
     parted: Option<Box<Parted>>,
 }
 
@@ -70,7 +71,7 @@ fn push(chunk: &mut Packed, end: End, element: &Encoded<'_>) {
     }
 }
 
-/// The texts in as few chunks as possible.
+/// Packs `texts` into as few chunks as possible.
 fn chunks<'a>(texts: impl Iterator<Item = Text<'a>>) -> Vec<Packed> {
     let mut chunks: Vec<Packed> = Vec::new();
     for text in texts {
@@ -96,7 +97,8 @@ impl From<Packed> for Chunks {
 }
 
 impl Chunks {
-    /// The only chunk of a small list, or `None` if the list must keep its chunks.
+    /// Takes the only chunk of a small list. Returns `None` if the list must keep the multi-chunk
+    /// representation.
     fn only(&mut self) -> Option<Packed> {
         let is_one = !self.is_large && self.chunks.len() <= 1 && self.shown.all().next().is_none();
         let mut only = is_one.then(|| self.chunks.pop_front().unwrap_or_default())?;
@@ -126,7 +128,8 @@ impl Chunks {
         self.insert(index, chunk);
     }
 
-    /// Prepares the chunk at an end for many changes. One with a few large elements will not see many.
+    /// Reserves spare capacity in an end chunk for repeated pushes and pops. Skips chunks with a few large
+    /// elements, which would not benefit.
     fn widen(&mut self, index: usize) {
         let is_long = self.chunks.len() >= MANY_CHUNKS;
         if let Some(chunk) =
@@ -152,7 +155,8 @@ impl Chunks {
         })?
     }
 
-    /// The chunk that holds the element at `index`, and its position there. The walk begins at the nearer end.
+    /// Returns the chunk that holds the element at `index`, and the position within that chunk. Searches from
+    /// the nearer end.
     fn locate(&self, index: usize) -> Option<(usize, usize)> {
         if index < self.len / 2 {
             let mut left = index;
@@ -212,8 +216,8 @@ impl Chunks {
         }
     }
 
-    /// Merges a chunk with the next one if both are small. The chunks at both ends stay, because they usually grow
-    /// again.
+    /// Merges a chunk with the next one if both are small. The first and last chunks are never merged,
+    /// because they usually grow again.
     fn merge(&mut self, index: usize) {
         let size = |index: usize| self.chunks.get(index).map_or(CHUNK_BYTES, Packed::size);
         if index == 0 || index + 2 >= self.chunks.len() || size(index) + size(index + 1) > CHUNK_BYTES / 2 {
@@ -266,7 +270,7 @@ impl List {
         if let Form::Many(chunks) = &mut self.0 { chunks.parted.as_deref_mut() } else { None }
     }
 
-    /// Gives a list in parts the small encoding when a list in memory would get it.
+    /// Converts a tiered list back to the small encoding, at the same threshold as an in-memory list.
     pub(super) fn leave_parts_if_small(&mut self) {
         let is_small = |parted: &&Parted| is_small(Limits::current(), parted.len(), parted.packed_bytes(), 2);
         if let Some(parted) = self.parted().filter(is_small).filter(|parted| !parted.is_shown()) {
@@ -286,13 +290,13 @@ impl List {
         }
     }
 
-    /// Whether it has no elements.
+    /// Whether the list has no elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an element at an end.
+    /// Pushes an element onto the given end.
     pub fn push(&mut self, end: End, item: &[u8]) {
         self.push_within(Limits::current(), end, item);
     }
@@ -311,8 +315,8 @@ impl List {
         self.change(limits, |chunks| chunks.push(end, &element));
     }
 
-    /// Changes the list in the form of chunks, then chooses the form that fits the new size. A large list becomes small
-    /// again only at half the limit.
+    /// Applies `change` to the multi-chunk representation, then picks the representation that fits the new
+    /// size. A large list only becomes small again at half the limit.
     fn change<R>(&mut self, limits: Limits, change: impl FnOnce(&mut Chunks) -> R) -> R {
         match &mut self.0 {
             Form::One(chunk) => {
@@ -340,7 +344,7 @@ impl List {
         }
     }
 
-    /// Takes an element from an end.
+    /// Pops an element from the given end.
     pub fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
         self.pop_within(Limits::current(), end)
     }
@@ -366,7 +370,7 @@ impl List {
         self.range(index..index.saturating_add(1)).next()
     }
 
-    /// Replaces the element at `index`. Returns whether there is one.
+    /// Replaces the element at `index`. Returns false if the index is out of range.
     pub fn set(&mut self, index: usize, item: &[u8]) -> bool {
         self.set_within(Limits::current(), index, item)
     }
@@ -476,7 +480,8 @@ impl List {
         Either::Right(items.map(|item| item.text()))
     }
 
-    /// Shows the elements from an end on, until `show` returns false. Unlike the iterators, it holds no parts in memory.
+    /// Visits elements from the given end until `show` returns false. Unlike the iterators, this does not pin
+    /// tiered chunks in memory.
     pub(crate) fn search(&self, from: End, mut show: impl FnMut(&[u8]) -> bool) {
         match (self.parted(), from) {
             (Some(parted), _) => parted.each_item(0..parted.len(), from == End::Right, show),
@@ -485,7 +490,7 @@ impl List {
         }
     }
 
-    /// The elements of a range of positions.
+    /// Iterates over the elements in an index range.
     pub fn range(&self, range: Range<usize>) -> impl Iterator<Item = Text<'_>> {
         if let Some(parted) = self.parted() {
             return Either::Left(parted.items(range).map(Text::Bytes));
@@ -505,12 +510,12 @@ impl List {
         if self.is_large() { "quicklist" } else { "listpack" }
     }
 
-    /// Whether it has outgrown the limit of a small list.
+    /// Whether the list has exceeded the small-list limit.
     pub(super) fn is_large(&self) -> bool {
         matches!(&self.0, Form::Many(chunks) if chunks.is_large)
     }
 
-    /// Lets it count as large until it falls to half the limit.
+    /// Marks the list as large until it shrinks to half the limit.
     pub(super) fn make_large(&mut self) {
         let mut chunks = match std::mem::take(self).0 {
             Form::One(chunk) => Box::new(Chunks::from(chunk)),
@@ -520,12 +525,12 @@ impl List {
         self.0 = Form::Many(chunks);
     }
 
-    /// Whether the list is large enough to be shown in parts.
+    /// Whether the list is large enough for incremental traversal.
     pub(super) fn can_tap(&self) -> bool {
         matches!(self.0, Form::Many(_))
     }
 
-    /// Begins to show the list in parts.
+    /// Starts an incremental traversal of the list.
     pub(super) fn set_tap(&mut self, tap: Tap) {
         if let Some(parted) = self.parted_mut() {
             parted.set_tap(tap);
@@ -539,7 +544,7 @@ impl List {
         chunks.parted.as_deref().map_or(chunks.shown.tap(reader), |parted| parted.tap(reader))
     }
 
-    /// Shows the next chunks. Returns whether any were left.
+    /// Emits the next few chunks to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         const CHUNKS: usize = 16;
         let Form::Many(chunks) = &mut self.0 else { return false };
@@ -550,7 +555,7 @@ impl List {
         (0..CHUNKS).take_while(|_| shown.show_next(&chunks.chunks)).count() > 0
     }
 
-    /// About how many blocks of memory the list has.
+    /// Approximate number of allocations that the list owns.
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
             Form::One(_) => 1,

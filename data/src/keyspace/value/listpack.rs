@@ -1,7 +1,7 @@
-//! The elements of a listpack: a row of strings and numbers. Redis stores streams in listpacks, in memory and in
-//! snapshots.
+//! Encodes and decodes the elements of a listpack, a packed sequence of strings and integers. Redis stores
+//! streams as listpacks, both in memory and in snapshots.
 //!
-//! Source: `listpack.c` of Redis.
+//! Source: `listpack.c` in Redis.
 
 use super::Text;
 use crate::resp::parse_i64;
@@ -11,7 +11,7 @@ use crate::resp::parse_i64;
 pub enum Packed<'a> {
     /// A string that is not a number.
     Text(&'a [u8]),
-    /// A number, or the decimal form of one.
+    /// An integer, which may represent a decimal string.
     Number(i64),
 }
 
@@ -25,23 +25,24 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// The number, if it is one.
+    /// The integer value, or `None` for a string.
     #[must_use]
     pub fn number(self) -> Option<i64> {
         if let Self::Number(number) = self { Some(number) } else { None }
     }
 }
 
-/// A signed number of 24 bits.
+/// Decodes a signed 24-bit integer.
 pub fn i24([a, b, c]: [u8; 3]) -> i64 {
     i64::from(i32::from_le_bytes([0, a, b, c]) >> 8)
 }
 
-/// The first element of `bytes`, and how many bytes it takes. `None` at the end mark, and if the bytes are not valid.
+/// Decodes the first element of `bytes` and returns it with its encoded size. Returns `None` at the
+/// terminator or if the bytes are invalid.
 #[inline(always)]
 #[must_use]
 pub fn first(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
-    // Most elements are small numbers or short strings, with a length of one byte behind them.
+    // Fast path: most elements are small integers or short strings, followed by a one-byte length.
     match *bytes {
         [number @ ..0x80, _, ..] => Some((Packed::Number(number.into()), 2)),
         [head @ ..0xc0, ref rest @ ..] if rest.len() > usize::from(head & 0x3f) => {
@@ -56,7 +57,7 @@ pub fn first(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
     }
 }
 
-/// [`first`] for the other encodings.
+/// The slow path of [`first`], for the remaining encodings.
 fn first_of_longer(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
     let (&first, rest) = bytes.split_first()?;
     let text = |from: usize, len: usize| Some((Packed::Text(rest.get(from..)?.get(..len)?), from + len));
@@ -75,7 +76,7 @@ fn first_of_longer(bytes: &[u8]) -> Option<(Packed<'_>, usize)> {
     (bytes.len() >= whole).then_some((element, whole))
 }
 
-/// How many bytes come before the last element of `bytes`. `None` if there is no element.
+/// Returns the offset of the last element in `bytes`, or `None` if there is no element.
 #[must_use]
 pub fn before_last(bytes: &[u8]) -> Option<usize> {
     let mut len = 0;
@@ -88,7 +89,7 @@ pub fn before_last(bytes: &[u8]) -> Option<usize> {
     None
 }
 
-/// The size of the length that follows an element. It is needed to read a listpack backwards.
+/// The size of an element's trailing length field, which allows a listpack to be read backwards.
 fn back_length_size(length: usize) -> usize {
     match length {
         0..=127 => 1,
@@ -108,7 +109,7 @@ fn end(out: &mut Vec<u8>, start: usize) {
     }
 }
 
-/// Appends a string, as a number if it is the decimal form of one.
+/// Appends a string. Decimal strings are encoded as integers.
 pub fn push(out: &mut Vec<u8>, text: &[u8]) {
     if let Some(number) = parse_i64(text) {
         return push_number(out, number);

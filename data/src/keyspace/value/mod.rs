@@ -1,16 +1,18 @@
-//! Values: strings, lists, hashes, sets, sorted sets, streams and Bloom filters. Only these modules know how values are laid out.
+//! Value types: strings, lists, hashes, sets, sorted sets, streams and Bloom filters. Their memory layout is
+//! private to these modules.
 //!
-//! | type | small | large |
+//! | type | small encoding | large encoding |
 //! |---|---|---|
-//! | list | one block of packed elements | a row of such blocks of about a kilobyte |
-//! | hash | one block of packed pairs | pages, like those of the keys |
-//! | set | one block of numbers, or of packed elements | pages, like those of the keys |
-//! | sorted set | one block of packed pairs in order | a row of members, an index of names, a tree of scores |
-//! | stream | a row of blocks with some dozens of entries each | the same |
+//! | list | one block of packed elements | a sequence of such blocks, about 1 kB each |
+//! | hash | one block of packed pairs | pages, as in the keyspace |
+//! | set | one block of integers or packed elements | pages, as in the keyspace |
+//! | sorted set | one block of sorted packed pairs | a member array, a name index and a score tree |
+//! | stream | a sequence of blocks with a few dozen entries each | the same |
 //!
-//! Directives set the limits of a small value ([`Limits`]). Lists become small again; the other types stay large. A hash
-//! is large as soon as one of its fields expires. A
-//! change of a large value moves a few hundred elements at most. With tiering, the largest are [in parts](parted).
+//! Directives set the size limits of the small encodings ([`Limits`]). Only lists convert back to the small
+//! encoding when they shrink. A hash switches to the large encoding as soon as a field has a TTL. Modifying a
+//! large value moves at most a few hundred elements. With tiering, the largest collections are [split into
+//! chunks](parted).
 
 pub mod bloom;
 mod counts;
@@ -61,7 +63,8 @@ pub use zset::ZSet;
 
 use super::compaction::{Mover, Progress, Within};
 
-/// To pick more than one element in this many, it is faster to walk over all of them than to look up each position.
+/// When picking more than 1/`WALK_FROM` of the elements, iterating over all of them is faster than looking up
+/// each position.
 const WALK_FROM: usize = 8;
 
 /// The value of a key.
@@ -83,19 +86,19 @@ pub enum Value {
     Bloom(Bloom),
 }
 
-/// One of the types of values.
+/// A concrete value type.
 pub trait Kind: Default {
     /// The value, if it is of this type.
     fn of(value: &Value) -> Option<&Self>;
 
-    /// The value to be changed, if it is of this type.
+    /// A mutable reference to the value, if it is of this type.
     fn of_mut(value: &mut Value) -> Option<&mut Self>;
 
     /// This value as a [`Value`].
     fn into_value(self) -> Value;
 }
 
-/// A type whose values are stored beside the pages of keys and changed in place: every type but strings.
+/// A value type that is always stored out of line and modified in place. This is every type except strings.
 pub trait Collection: Kind {
     /// The value, if it is of this type.
     fn of_ref(value: ValueRef<'_>) -> Option<&Self>;
@@ -154,10 +157,10 @@ impl Value {
         Self::Str(Str::new(bytes))
     }
 
-    /// Begins to load a small collection, or the start of a string, into the processor's caches.
+    /// Prefetches the start of a string or small collection into the CPU cache.
     #[inline]
     pub(super) fn warm(&self) {
-        /// The processor continues by itself when a command reads further.
+        /// The hardware prefetcher takes over if a command reads further.
         const START: usize = 256;
         let bytes = match self {
             Self::Str(value) => Some(value.bytes()),
@@ -175,13 +178,13 @@ impl Value {
         ValueRef::from(self).type_name()
     }
 
-    /// The name of the encoding, as `OBJECT ENCODING` returns it. It depends on the thresholds of redis.conf.
+    /// The encoding name that `OBJECT ENCODING` returns. It depends on the thresholds in redis.conf.
     #[must_use]
     pub fn encoding(&self) -> &'static str {
         ValueRef::from(self).encoding()
     }
 
-    /// The bytes that the value takes beside the `Value` itself, without what the allocator adds.
+    /// Memory used in addition to the `Value` itself, in bytes, excluding allocator overhead.
     #[must_use]
     pub fn memory(&self) -> usize {
         match self {
@@ -195,9 +198,9 @@ impl Value {
         }
     }
 
-    /// About how many blocks of memory have to be freed with the value.
+    /// Approximate number of allocations to free when the value is dropped.
     pub(super) fn blocks(&self) -> usize {
-        /// The allocator gives larger blocks back to the system page by page, which takes time, too.
+        /// The allocator returns larger blocks to the OS page by page, which is also slow.
         const LARGE: usize = 16 * 1024;
         let blocks = match self {
             Self::Str(_) => 1,
@@ -211,13 +214,13 @@ impl Value {
         blocks.max(self.memory() / LARGE)
     }
 
-    /// When the first field of a hash expires; 0 if none does, or if this is no hash.
+    /// The earliest field expiry time of a hash. 0 if no field has a TTL or the value is not a hash.
     #[inline]
     pub(super) fn first_expiry(&self) -> u64 {
         if let Self::Hash(hash) = self { hash.first_expiry() } else { 0 }
     }
 
-    /// Whether the value is a collection without elements. No key may hold one.
+    /// Whether the value is an empty collection, which a key must never hold.
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
@@ -229,7 +232,7 @@ impl Value {
         }
     }
 
-    /// Continues to compact the value.
+    /// Resumes defragmenting the value.
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         match self {
             Self::Str(value) => value.compact(mover),

@@ -1,10 +1,11 @@
-//! The name of a member in as little memory as possible: in sixteen bytes if it fits, otherwise in one block of memory.
+//! Compact storage for member names. A name is stored inline in 16 bytes if it fits, and on the heap
+//! otherwise.
 
 use std::cmp::Ordering;
 
 use crate::keyspace::compaction::Mover;
 
-/// The longest name that needs no block.
+/// Maximum length of an inline name.
 const INLINE_MAX: usize = 14;
 
 fn pad<const N: usize>(name: &[u8]) -> [u8; N] {
@@ -17,7 +18,7 @@ fn pad<const N: usize>(name: &[u8]) -> [u8; N] {
 
 macro_rules! names {
     ($($block:ident $size:literal),*) => {
-        /// A name. Its block has one of the sizes that allocators use, and the length is stored here beside the
+        /// A member name. Heap blocks match allocator size classes, and the length is stored next to the
         /// pointer.
         #[derive(Clone, Debug)]
         pub(in crate::keyspace) enum Name {
@@ -44,7 +45,8 @@ macro_rules! names {
                 }
             }
 
-            /// The bytes of a name that has a block. This is apart from [`Name::bytes`], so that loops can inline that.
+            /// Returns the bytes of a heap-allocated name. Kept separate so that [`Name::bytes`] can be
+            /// inlined into loops.
             #[inline(never)]
             fn block(&self) -> &[u8] {
                 match self {
@@ -54,7 +56,7 @@ macro_rules! names {
                 }
             }
 
-            /// Bytes of the name's block.
+            /// Size of the name's heap allocation in bytes.
             pub(in crate::keyspace) fn heap(&self) -> usize {
                 match self {
                     Self::Inline { .. } => 0,

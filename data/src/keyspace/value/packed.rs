@@ -1,10 +1,12 @@
-//! Elements packed into one block, for small collections.
+//! The packed encoding for small collections, which stores all elements in one block.
 //!
-//! The block begins with a count of two bytes, and the offset of a group near the end in two more, if one is known.
-//! Groups of two elements follow: a byte with the code of each element in its halves, then the bytes of both. Hashes and
-//! sorted sets have one pair in each group. In lists and sets one of the two elements may be absent.
+//! The header holds a two-byte count and a two-byte hint: the offset of a group near the end, if known. It is
+//! followed by groups of two elements. Each group has one byte with the two four-bit element codes, then the
+//! bytes of both elements. Hashes and sorted sets store one pair per group. In lists and sets, one of the two
+//! elements may be absent.
 //!
-//! A block that changes all the time may have spare bytes at its end. A bit of the offset says so, and the last two bytes say how many.
+//! A frequently modified block may have spare capacity at its end. A bit in the offset field flags this, and
+//! the block's last two bytes hold the number of spare bytes.
 
 use std::ops::Range;
 
@@ -12,9 +14,9 @@ use super::End;
 use super::element::{ABSENT, Encoded, Item, size_at};
 use crate::keyspace::compaction::Mover;
 
-/// Bytes of the count and the offset.
+/// Size of the header, which holds the count and the offset hint.
 const HEADER: usize = 4;
-/// The bit for spare bytes, in the last byte of the header.
+/// Flag in the last header byte: the block has spare capacity.
 const HAS_SPARE: u8 = 0x80;
 
 /// Two elements, and their range in the block.
@@ -71,7 +73,7 @@ impl<'a> Iterator for Groups<'a> {
 pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
-    /// The whole block, with any spare bytes. This reads none of it.
+    /// Returns the whole block, including spare capacity, without reading its memory.
     #[inline]
     pub(super) fn block(&self) -> &[u8] {
         &self.0
@@ -90,7 +92,7 @@ impl Packed {
         }
     }
 
-    /// Bytes of the block, without spare ones.
+    /// Size of the block in bytes, excluding spare capacity.
     #[inline]
     pub(super) fn size(&self) -> usize {
         match *self.0 {
@@ -101,7 +103,8 @@ impl Packed {
         }
     }
 
-    /// Lets the elements grow to `most` bytes, and shrink, without a new block. That lasts until [`Packed::tighten`], or until they outgrow it.
+    /// Reserves capacity so that the contents can shrink or grow up to `most` bytes without reallocating. The
+    /// capacity is kept until [`Packed::tighten`] is called or the contents outgrow it.
     pub(super) fn widen(&mut self, most: usize) {
         let size = self.size();
         if size == self.0.len() && (HEADER..=most).contains(&size) {
@@ -113,7 +116,7 @@ impl Packed {
         }
     }
 
-    /// Gives up spare bytes.
+    /// Releases spare capacity.
     pub(super) fn tighten(&mut self) {
         if self.size() < self.0.len() {
             self.0 = self.bytes().into();
@@ -121,7 +124,7 @@ impl Packed {
         }
     }
 
-    /// The bytes from `size` on are spare. They must be two at least.
+    /// Marks the bytes from `size` onwards as spare. There must be at least two.
     fn note_size(&mut self, size: usize) {
         let spare = (self.0.len() - size) as u16;
         if let [_, _, _, flags, .., a, b] = &mut *self.0 {
@@ -134,15 +137,15 @@ impl Packed {
         Groups { block: self.bytes(), at: HEADER }
     }
 
-    /// The pairs of a block of pairs.
+    /// Iterates over a block that stores pairs.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (Item<'_>, Item<'_>)> {
         self.groups().map(|group| (group.first, group.second))
     }
 
-    /// The group that contains an element, and whether the element is the second one there.
+    /// Returns the group that contains an element, and whether the element is second in that group.
     ///
-    /// Operations on small collections spend most of their time here. So elements of up to eight bytes are compared as
-    /// one number.
+    /// This is the hot path for small collections, so elements of up to eight bytes are compared as a single
+    /// integer.
     fn search(&self, wanted: &Encoded<'_>, in_pairs: bool) -> Option<(Group<'_>, bool)> {
         let Some((mask, word)) = wanted.word() else {
             return self.groups().find_map(|group| match (wanted.is(group.first), wanted.is(group.second)) {
@@ -191,12 +194,12 @@ impl Packed {
         found.map_or(self.size().max(HEADER), |group| group.start)
     }
 
-    /// Adds a pair behind all others.
+    /// Appends a pair.
     pub(super) fn push_pair(&mut self, first: &Encoded<'_>, second: &Encoded<'_>) {
         self.insert_pair(self.size().max(HEADER), first, second);
     }
 
-    /// Inserts a pair at an offset where a group begins, or at the end.
+    /// Inserts a pair at offset `at`, which must be a group boundary or the end of the block.
     pub(super) fn insert_pair(&mut self, at: usize, first: &Encoded<'_>, second: &Encoded<'_>) {
         let head = first.code | second.code << 4;
         self.splice(at..at, &[&[head], first.head(), first.body, second.head(), second.body]);
@@ -216,7 +219,7 @@ impl Packed {
         self.count(-1);
     }
 
-    /// The elements with their places.
+    /// Iterates over the elements with their locations.
     pub(super) fn places(&self) -> impl Iterator<Item = (Place, Item<'_>)> {
         self.groups()
             .flat_map(|group| [(group.place(false), group.first), (group.place(true), group.second)])
@@ -255,7 +258,7 @@ impl Packed {
         removed
     }
 
-    /// The place of `element`.
+    /// Returns the location of `element`.
     pub(super) fn find(&self, element: &Encoded<'_>) -> Option<Place> {
         self.search(element, false).map(|(group, second)| group.place(second))
     }
@@ -332,14 +335,14 @@ impl Packed {
         }
     }
 
-    /// The offset of a group from which the next few removals at the end find the last one quickly.
+    /// Returns the offset of a group near the end, so that the next few pops can find the last group quickly.
     fn near_end(&self) -> usize {
         /// The group begins at least this many bytes before the end.
         const BEFORE: usize = 128;
         self.starts(HEADER).take_while(|start| start + BEFORE <= self.size()).last().unwrap_or(HEADER)
     }
 
-    /// The offsets of the groups, from the one at `from` on.
+    /// Iterates over the group offsets, starting with the group at `from`.
     fn starts(&self, from: usize) -> impl Iterator<Item = usize> {
         let (block, mut at) = (self.bytes(), from);
         std::iter::from_fn(move || {
@@ -395,7 +398,7 @@ impl Packed {
         }
     }
 
-    /// Replaces a range of the block by other bytes.
+    /// Replaces a byte range of the block with `pieces`.
     fn splice(&mut self, range: Range<usize>, pieces: &[&[u8]]) {
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
         if added != range.len() {
@@ -410,7 +413,7 @@ impl Packed {
         self.note_last(0);
     }
 
-    /// Gives a range of the block the length `added`. The bytes behind it move.
+    /// Resizes a byte range to `added` bytes, shifting the bytes that follow it.
     fn resize(&mut self, range: Range<usize>, added: usize) {
         let size = self.size();
         if size < self.0.len() && size + added - range.len() + 2 <= self.0.len() {

@@ -1,11 +1,12 @@
-//! Shows a large collection as it was at one moment, in parts, while it continues to change.
+//! Incremental point-in-time traversal of a large collection while writes continue. In identifiers, to *show*
+//! an element means to emit it to the reader.
 //!
-//! A [`Tap`] is set in the collection. From then on every element is shown before it changes, unless it was shown
-//! already. The owner of the [`Part`] asks for the others bit by bit ([`Value::show_more`]). So every element of that
-//! moment is shown once. If the collection is removed in the meantime, it moves to the [`Part`], and the owner
-//! continues there.
+//! A [`Tap`] is attached to the collection. From then on, any element that has not been emitted yet is
+//! emitted before it changes. The owner of the [`Part`] pulls the remaining elements in batches
+//! ([`Value::show_more`]), so every element of the original state is emitted exactly once. If the collection
+//! is removed in the meantime, it is handed to the [`Part`], and the traversal continues there.
 //!
-//! A collection has room for one tap of each [`Reader`], so a snapshot and a slot move can read it at the same time.
+//! A collection can have one tap per [`Reader`], so a snapshot and a slot migration can read it concurrently.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,7 +19,7 @@ use super::packed::Packed;
 use crate::keyspace::page::{Page, Showing};
 use crate::keyspace::tier::Unreadable;
 
-/// Collections that take more bytes than this are shown in parts.
+/// Collections larger than this many bytes are traversed incrementally.
 const IN_PARTS: usize = 16 * 1024;
 
 /// One element of a collection.
@@ -34,20 +35,20 @@ pub enum Element<'a> {
     Scored(&'a [u8], f64),
 }
 
-/// Receives the shown elements. It must read each iterator to its end.
+/// Receives the emitted elements. It must consume each iterator fully.
 pub type Sink = Box<dyn FnMut(&mut dyn Iterator<Item = Element<'_>>) + Send>;
 
-/// Who reads a collection in parts.
+/// The consumer of an incremental traversal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::keyspace) enum Reader {
-    /// A snapshot. It follows a collection that is renamed or removed.
+    /// A snapshot. The traversal continues even if the collection is renamed or removed.
     Snapshot,
-    /// A slot move. It gets no more of a collection that has left its key.
+    /// A slot migration. The traversal stops once the key no longer holds the collection.
     Move,
 }
 
 impl Reader {
-    /// This reader's one of two things.
+    /// Selects this reader's element from a per-reader pair.
     fn of<T>(self, [snapshot, moved]: [T; 2]) -> T {
         if self == Self::Snapshot { snapshot } else { moved }
     }
@@ -55,9 +56,9 @@ impl Reader {
 
 struct Shown {
     sink: Sink,
-    /// How many elements are still to be shown.
+    /// Number of elements still to be emitted.
     left: usize,
-    /// The receiver has stopped, so nothing more is shown.
+    /// Whether the receiver has stopped, so that nothing more is emitted.
     over: bool,
     db: usize,
     key: Box<[u8]>,
@@ -66,7 +67,7 @@ struct Shown {
     failure: Option<Unreadable>,
 }
 
-/// The present location of a collection that is shown in parts.
+/// The current location of a collection that is being traversed.
 pub(in crate::keyspace) enum Whereabouts {
     /// In the keyspace, under this database and key.
     Key(usize, Box<[u8]>),
@@ -74,13 +75,13 @@ pub(in crate::keyspace) enum Whereabouts {
     Removed(Value),
 }
 
-/// A collection that is shown in parts. When it is dropped, no more is shown.
+/// A handle to an incremental traversal. Dropping it stops the traversal.
 #[derive(Debug)]
 pub struct Part(Tap);
 
 impl Part {
-    /// For the collection under this key, with this number of elements. Returns the part for the receiver, and the tap
-    /// to set in the collection.
+    /// Creates a traversal of the collection at `key`, which has `elements` elements. Returns the receiver's
+    /// handle and the tap to attach to the collection.
     #[must_use]
     pub fn new(db: usize, key: &[u8], elements: usize, sink: Sink) -> (Self, Tap) {
         Self::of(Reader::Snapshot, db, key, elements, sink)
@@ -102,13 +103,13 @@ impl Part {
         self.0.1
     }
 
-    /// How many elements are still to be shown.
+    /// Number of elements still to be emitted.
     #[must_use]
     pub fn left(&self) -> usize {
         self.0.lock().left
     }
 
-    /// Why the remaining elements cannot be shown, if the disk is to blame.
+    /// The disk error that stopped the traversal, if any.
     #[must_use]
     pub fn failure(&self) -> Option<Unreadable> {
         self.0.lock().failure.clone()
@@ -133,7 +134,7 @@ impl Drop for Part {
         shown.over = true;
         let removed = shown.removed.take();
         drop(shown);
-        drop(removed); // with another tap in it
+        drop(removed); // after unlocking, because it holds a clone of the tap
     }
 }
 
@@ -148,12 +149,12 @@ impl std::fmt::Debug for Tap {
 }
 
 impl Tap {
-    /// Only the data thread uses it. The lock is there so that a keyspace can be handed to another thread.
+    /// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.
     fn lock(&self) -> MutexGuard<'_, Shown> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says why no more elements will come.
+    /// Records the error that stopped the traversal.
     pub(super) fn fail(&self, cause: ReadError) {
         let shown = &mut *self.lock();
         shown.failure = Some(Unreadable::new(&shown.key, cause));
@@ -168,14 +169,14 @@ impl Tap {
         }
     }
 
-    /// Whether all elements were shown, or the receiver has stopped.
+    /// Whether all elements have been emitted or the receiver has stopped.
     fn is_done(&self) -> bool {
         let shown = self.lock();
         shown.over || shown.left == 0
     }
 }
 
-/// The place in a collection for the taps and the records of what was shown. It is empty in a copy of the collection.
+/// Holds a collection's taps and their traversal states. A clone starts out empty.
 #[derive(Debug)]
 pub(super) struct Tapped<T>(Option<Box<[Option<T>; 2]>>);
 
@@ -191,7 +192,7 @@ impl<T> Clone for Tapped<T> {
     }
 }
 
-/// The record of what was shown of a collection.
+/// The state of a traversal, which tracks the elements already emitted.
 pub(super) trait Account {
     /// The tap that receives the elements.
     fn tap(&self) -> &Tap;
@@ -203,13 +204,13 @@ impl<T: Account> Tapped<T> {
         *place = Some(account);
     }
 
-    /// Whether there is any record.
+    /// Whether any traversal is attached.
     #[inline]
     pub(super) fn is_set(&self) -> bool {
         self.0.is_some()
     }
 
-    /// The records of which anything is still to be shown.
+    /// Iterates over the unfinished traversals.
     #[inline]
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut T> {
         if self.is_set() {
@@ -225,12 +226,12 @@ impl<T: Account> Tapped<T> {
         self.0.take_if(|accounts| accounts.iter().all(Option::is_none));
     }
 
-    /// The record of a reader, if anything is still to be shown to it.
+    /// Returns a reader's traversal, unless it has finished.
     pub(super) fn get(&mut self, reader: Reader) -> Option<&mut T> {
         self.all().find(|account| account.tap().1 == reader)
     }
 
-    /// The tap of a reader.
+    /// Returns a reader's tap, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         reader.of(self.0.as_ref()?.each_ref()).as_ref().map(T::tap)
     }
@@ -248,27 +249,27 @@ macro_rules! accounts {
 
 accounts! { PagesShown ChunksShown ScoresShown }
 
-/// For each reader, the number of its latest tap in a hash or set.
+/// The sequence number of each reader's latest tap on a hash or set.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TapNumbers([u16; 2]);
 
 impl TapNumbers {
-    /// A number for a new tap that no page has yet.
+    /// Returns a new tap number, with which no page is marked yet.
     fn next(&mut self, reader: Reader) -> u16 {
         let number = reader.of(self.0.each_mut());
         *number = number.checked_add(1).unwrap_or(1);
         *number
     }
 
-    /// The version of a page that all present taps have shown.
+    /// The page version that marks a page as already emitted to all current taps.
     pub(super) fn version(self) -> u32 {
         let [snapshot, moved] = self.0.map(u32::from);
         moved << u16::BITS | snapshot
     }
 }
 
-/// For hashes and sets in pages. Each reader has one half of a page's version, for the number of the last tap that has
-/// shown the page.
+/// Traversal state for paged hashes and sets. Each reader uses half of a page's version to store the number
+/// of the last tap that emitted the page.
 #[derive(Debug)]
 pub(super) struct PagesShown {
     tap: Tap,
@@ -286,7 +287,7 @@ impl PagesShown {
         Self { number: numbers.next(tap.1), tap, element, next: 0 }
     }
 
-    /// Shows a page that is about to change, unless it was shown already.
+    /// Emits a page that is about to change, unless it has already been emitted.
     pub(super) fn before(&mut self, page: &mut Page) {
         let shift = self.tap.1.of([0, u16::BITS]);
         let version = page.version & !(u32::from(u16::MAX) << shift) | u32::from(self.number) << shift;
@@ -299,25 +300,26 @@ impl PagesShown {
         }
     }
 
-    /// Returns the index of the next page to show. All pages before it were shown. A page that is split off goes to the
-    /// end, and a page is shown before it is merged.
+    /// Returns the index of the next page to emit. All earlier pages have been emitted. This holds during
+    /// resizing, because a split appends the new page and a page is emitted before it is merged.
     pub(super) fn advance(&mut self) -> usize {
         self.next += 1;
         self.next - 1
     }
 }
 
-/// For lists in chunks.
+/// Traversal state for multi-chunk lists.
 #[derive(Debug)]
 pub(super) struct ChunksShown {
     tap: Tap,
-    /// For each chunk its number plus one if it is still to be shown, otherwise 0. The numbers grow along the list.
+    /// One mark per chunk: its sequence number plus one if it is still to be emitted, otherwise 0. The
+    /// numbers increase along the list.
     marks: VecDeque<u32>,
-    /// This many marks at the front are 0.
+    /// Number of leading marks known to be 0.
     clear: usize,
-    /// Chunks as they were before a change, by number.
+    /// Copies of chunks saved before they were modified, keyed by sequence number.
     saved: BTreeMap<u32, Packed>,
-    /// The number of the next chunk to show.
+    /// Sequence number of the next chunk to emit.
     next: u32,
 }
 
@@ -327,7 +329,7 @@ impl ChunksShown {
         Self { tap, marks, clear: 0, saved: BTreeMap::new(), next: 0 }
     }
 
-    /// Saves a chunk that is about to change, unless it was shown already.
+    /// Saves a chunk that is about to change, unless it has already been emitted.
     pub(super) fn before(&mut self, index: usize, chunk: &Packed) {
         if let Some(mark) = self.marks.get_mut(index).filter(|mark| **mark > 0) {
             self.saved.insert(*mark - 1, chunk.clone());
@@ -335,19 +337,19 @@ impl ChunksShown {
         }
     }
 
-    /// A new chunk was inserted at this index.
+    /// Records that a new chunk was inserted at `index`.
     pub(super) fn added(&mut self, index: usize) {
         self.marks.insert(index, 0);
         self.clear += usize::from(index <= self.clear);
     }
 
-    /// These chunks were removed. They were saved before.
+    /// Records that the chunks in `range` were removed. They must have been saved first.
     pub(super) fn removed(&mut self, range: Range<usize>) {
         self.clear -= range.end.min(self.clear).saturating_sub(range.start);
         self.marks.drain(range);
     }
 
-    /// Shows the next chunk. Returns whether there was one.
+    /// Emits the next chunk. Returns false if none remains.
     pub(super) fn show_next(&mut self, chunks: &VecDeque<Packed>) -> bool {
         let show = |chunk: &Packed| {
             let texts: Vec<_> = chunk.items().map(|item| item.text()).collect();
@@ -368,14 +370,14 @@ impl ChunksShown {
     }
 }
 
-/// For sorted sets, which are shown in order.
+/// Traversal state for sorted sets, which are traversed in score order.
 #[derive(Debug)]
 pub(super) struct ScoresShown {
     tap: Tap,
-    /// The last member that was shown in order.
+    /// The last member that the in-order traversal has reached.
     pub(super) last: Option<(f64, Box<[u8]>)>,
-    /// Members that were added, changed or removed. Those that belonged to the shown state were shown before the
-    /// change.
+    /// Members added, changed or removed since the traversal started. Any that belonged to the original state
+    /// were emitted before the change.
     changed: HashSet<Box<[u8]>>,
 }
 
@@ -384,7 +386,7 @@ impl ScoresShown {
         Self { tap, last: None, changed: HashSet::new() }
     }
 
-    /// A member is about to be added, changed or removed. `score` is its present score, if it has one.
+    /// Called before a member is added, changed or removed. `score` is its current score, if it exists.
     pub(super) fn before(&mut self, member: &[u8], score: Option<f64>) {
         if self.changed.contains(member) {
             return;
@@ -397,7 +399,7 @@ impl ScoresShown {
         self.tap.show(score.filter(|score| is_ahead(*score)).map(|s| Element::Scored(member, s)).into_iter());
     }
 
-    /// Shows the next members in order, except for those that have changed.
+    /// Emits the next members in order, skipping members that have changed.
     pub(super) fn show<'a>(&mut self, members: impl Iterator<Item = (f64, &'a [u8])>) {
         let mut last = None;
         let all = members.inspect(|member| last = Some(*member));
@@ -416,7 +418,7 @@ impl Value {
             Self::Hash(value) => value.can_tap(),
             Self::Set(value) => value.can_tap(),
             Self::ZSet(value) => value.is_large(),
-            // A stream is copied quickly, because the copy shares its blocks.
+            // Cloning a stream is cheap, because the clone shares its blocks.
             Self::Stream(value) if value.memory() > IN_PARTS || value.parted().is_some() => {
                 return Showing::Stream(value.clone());
             }
@@ -430,7 +432,7 @@ impl Value {
         }
     }
 
-    /// Sets a tap in the collection, in place of an earlier one of its reader.
+    /// Attaches a tap to the collection, replacing any previous tap of the same reader.
     pub(in crate::keyspace) fn set_tap(&mut self, tap: Tap) {
         match self {
             Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => {}
@@ -441,7 +443,7 @@ impl Value {
         }
     }
 
-    /// The tap of a reader.
+    /// Returns a reader's tap, if any.
     fn tap(&self, reader: Reader) -> Option<&Tap> {
         match self {
             Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => None,
@@ -452,7 +454,7 @@ impl Value {
         }
     }
 
-    /// Whether a snapshot or a slot move is reading it in parts.
+    /// Whether a snapshot or slot migration is traversing the value.
     pub(in crate::keyspace) fn is_shown(&self) -> bool {
         [Reader::Snapshot, Reader::Move]
             .into_iter()
@@ -460,7 +462,7 @@ impl Value {
             .any(|tap| !tap.is_done())
     }
 
-    /// Shows a few more elements, some kilobytes of them. Returns whether any were left.
+    /// Emits a few more kilobytes of elements to a reader. Returns whether any remained.
     pub(in crate::keyspace) fn show_more(&mut self, reader: Reader) -> bool {
         match self {
             Self::Str(_) | Self::Stream(_) | Self::Bloom(_) => false,
@@ -471,7 +473,7 @@ impl Value {
         }
     }
 
-    /// The collection has a new database or key.
+    /// Records that the collection has moved to another database or key.
     pub(in crate::keyspace) fn moved(&self, db: usize, key: &[u8]) {
         if let Some(tap) = self.tap(Reader::Snapshot) {
             let mut shown = tap.lock();
@@ -479,8 +481,8 @@ impl Value {
         }
     }
 
-    /// The value was removed from the keyspace. If it is still being shown, it goes to the owner of the [`Part`];
-    /// otherwise it is returned.
+    /// Called when the value is removed from the keyspace. Hands the value to the owner of the [`Part`] if a
+    /// snapshot is still traversing it, and returns it otherwise.
     pub(in crate::keyspace) fn removed(self) -> Option<Self> {
         let Some(tap) = self.tap(Reader::Snapshot).filter(|tap| !tap.is_done()).cloned() else {
             return Some(self);

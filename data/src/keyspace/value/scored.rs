@@ -1,4 +1,5 @@
-//! The form of a large sorted set: a row of numbered members, an index of their names, and a tree of their scores.
+//! The large encoding of sorted sets: an array of members addressed by ID, a hash index on their names, and a
+//! tree ordered by score.
 
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -13,17 +14,18 @@ use super::{Seed, Text};
 use crate::keyspace::compaction::{Mover, Progress, Within};
 use crate::keyspace::prefetch;
 
-/// Members in one piece of the row.
+/// Number of members per piece of the member array.
 const PIECE: usize = 256;
-/// The most members that are loaded into the processor's caches at the same time.
+/// Maximum number of members prefetched at once.
 const WARMED: usize = 32;
-/// A sorted set with fewer members stays in the caches by itself while it is used.
+/// Sorted sets with fewer members stay in the CPU cache while in use, so they need no prefetching.
 const COLD_FROM: usize = 20_000;
 
 #[derive(Clone, Debug)]
 struct Member {
     name: Name,
-    /// No member has the score NaN. So a vacant place has a NaN, whose low bits are its index in [`Members::vacant`].
+    /// NaN is never a valid score, so it marks a vacant slot. The NaN's low bits hold the slot's index in
+    /// [`Members::vacant`].
     score: f64,
 }
 
@@ -32,22 +34,23 @@ impl Member {
         Self { name: Name::new(b""), score: f64::from_bits(f64::NAN.to_bits() | index as u64) }
     }
 
-    /// The index in the list of vacant places, if this place is vacant.
+    /// The slot's index in the free list, if the slot is vacant.
     fn vacancy(&self) -> Option<usize> {
         self.score.is_nan().then_some(self.score.to_bits() as u32 as usize)
     }
 }
 
-/// Members, numbered from 0. They are stored in pieces, so growth never has to move all of them at once.
+/// An array of members, indexed by ID. It is stored in fixed-size pieces, so growing never moves all members
+/// at once.
 #[derive(Clone, Debug, Default)]
 struct Members {
     pieces: Vec<Vec<Member>>,
-    /// The number of places, including the vacant ones.
+    /// The number of slots, including vacant ones.
     places: usize,
-    /// The numbers of removed members. To give another member such a number costs more than the removal itself, so they wait
-    /// for new members while they are few.
+    /// Free list of member IDs. Renumbering a member to fill a gap costs more than the removal itself, so a
+    /// limited number of gaps are left for new members.
     vacant: Vec<u32>,
-    /// Bytes that the names have in blocks of their own.
+    /// Heap memory owned by the names, in bytes.
     heap: usize,
 }
 
@@ -70,7 +73,7 @@ impl Members {
         self.places - self.vacant.len()
     }
 
-    /// Adds a member, and returns its number.
+    /// Adds a member and returns its ID.
     fn add(&mut self, member: Member) -> u32 {
         self.heap += member.name.heap();
         let Some(&id) = self.vacant.last() else {
@@ -104,7 +107,7 @@ impl Members {
         self.vacant.push(id);
     }
 
-    /// Takes a place off the list of vacant ones.
+    /// Removes a slot from the free list.
     fn occupy(&mut self, id: u32) {
         let Some(index) = self.get(id).and_then(Member::vacancy) else { return };
         self.vacant.swap_remove(index);
@@ -116,12 +119,13 @@ impl Members {
         }
     }
 
-    /// Whether more than a quarter of the places are vacant.
+    /// Whether more than a quarter of the slots are vacant.
     fn is_sparse(&self) -> bool {
         self.vacant.len() * 4 > self.places
     }
 
-    /// Gives up the last place. Its member moves to the vacant place `to`, which is the last one itself if it has none.
+    /// Drops the last slot, moving its member to the vacant slot `to`. If the last slot is vacant, `to` must
+    /// be that slot.
     fn shorten(&mut self, to: u32) {
         self.occupy(to);
         let Some(last) = self.pieces.last_mut().and_then(Vec::pop) else { return };
@@ -146,7 +150,7 @@ impl Members {
     }
 }
 
-/// An entry of the index: the hash of a name, and the member's number plus one.
+/// An index entry: the hash of a name, and the member's ID plus one.
 #[derive(Clone, Copy, Debug, Default)]
 struct Handle {
     hash: u32,
@@ -173,19 +177,19 @@ impl Slot for Handle {
     }
 }
 
-/// Members with scores, found by name and by order. There can be 2^32 - 1 members, which take 200 GB.
+/// Scored members, searchable by name and by rank. Holds up to 2^32 - 1 members, which would take 200 GB.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scored {
     members: Members,
     index: Table<Handle>,
     tree: Tree,
     shown: Tapped<ScoresShown>,
-    /// Members that were removed since one was added, or since the next removals were prepared.
+    /// Number of removals since the last insertion or the last prefetch for upcoming removals.
     removed: u8,
 }
 
-/// Loads into the processor's caches what is needed to find these members; with `in_order` also their leaves of the tree.
-/// Each pass needs the memory of the pass before it. Within a pass the loads are independent, so they run at the same time.
+/// Prefetches the memory needed to look up `members`, including their tree leaves if `in_order` is set. Each
+/// pass depends on the previous one, but the loads within a pass are independent and can overlap.
 pub(super) fn warm<'a>(members: impl Iterator<Item = (&'a Scored, &'a [u8])>, in_order: bool) {
     let cold = members.filter(|(set, _)| set.len() >= COLD_FROM).take(WARMED);
     let hashes: ArrayVec<_, WARMED> = cold.map(|(set, name)| (set, set.index.hash(name))).collect();
@@ -201,7 +205,7 @@ pub(super) fn warm<'a>(members: impl Iterator<Item = (&'a Scored, &'a [u8])>, in
     }
 }
 
-/// Whether a pair comes before this score and name.
+/// Returns a predicate that tests whether a pair sorts before `score` and `name`.
 fn is_before(members: &Members, score: f64, name: &[u8]) -> impl Fn(Pair) -> bool {
     move |pair| match pair.score().partial_cmp(&score) {
         Some(std::cmp::Ordering::Equal) | None => members.name(pair.id) < name,
@@ -239,7 +243,7 @@ impl Scored {
         self.members.get(id).map(|member| member.score)
     }
 
-    /// Sets a member's score; returns the score that it had.
+    /// Sets a member's score and returns the previous score.
     pub(super) fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
         self.before(name);
         let hash = self.index.hash(name);
@@ -259,7 +263,7 @@ impl Scored {
         Some(before)
     }
 
-    /// Removes a member; returns the score that it had.
+    /// Removes a member and returns its score.
     pub(super) fn remove(&mut self, name: &[u8]) -> Option<f64> {
         self.before(name);
         let (place, id) = self.find(self.index.hash(name), name)?;
@@ -284,7 +288,8 @@ impl Scored {
         Some(score)
     }
 
-    /// After many removals in a row, loads the lowest members if the last removal took the lowest score.
+    /// Called after a run of removals. If the last removal took the lowest score, prefetches the next lowest
+    /// members.
     fn prepare_removals(&self, last_score: f64) {
         let lowest: ArrayVec<Pair, WARMED> = self.tree.range(0..WARMED).collect();
         if lowest.first().is_some_and(|pair| last_score <= pair.score()) {
@@ -293,12 +298,12 @@ impl Scored {
         }
     }
 
-    /// Loads the members of these pairs into the processor's caches, all at the same time.
+    /// Prefetches the members of `pairs` in one batch.
     fn warm_members(&self, pairs: &[Pair]) {
         pairs.iter().filter_map(|pair| self.members.get(pair.id)).for_each(prefetch::whole);
     }
 
-    /// Replaces the number of a member in the index and in the tree.
+    /// Changes a member's ID in the index and in the tree.
     fn renumber(&mut self, old: u32, new: u32) -> Option<()> {
         let (name, score) = (self.members.name(old), self.members.get(old)?.score);
         let hash = self.index.hash(name);
@@ -317,17 +322,17 @@ impl Scored {
         }
     }
 
-    /// Begins to show all members in parts.
+    /// Starts an incremental traversal of all members.
     pub(super) fn set_tap(&mut self, tap: Tap) {
         self.shown.set(ScoresShown::new(tap));
     }
 
-    /// The tap of a reader, if there is one.
+    /// Returns a reader's tap, if any.
     pub(super) fn tap(&self, reader: Reader) -> Option<&Tap> {
         self.shown.tap(reader)
     }
 
-    /// Shows the next members. Returns whether any were left.
+    /// Emits the next batch of members to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         const MEMBERS: usize = 256;
         let Some(shown) = self.shown.get(reader) else { return false };
@@ -344,17 +349,18 @@ impl Scored {
         from < members.len()
     }
 
-    /// How many members fulfil `before`, which must be true for the first members in order, and false for all others.
+    /// Counts the members that satisfy `before`, which must be true for a prefix of the sorted members and
+    /// false for the rest.
     pub(super) fn rank(&self, before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.tree.rank(|pair| before(pair.score(), self.members.name(pair.id)))
     }
 
-    /// How many members have a score that fulfils `before`. No name is read.
+    /// Counts the members whose score satisfies `before`, without reading any names.
     pub(super) fn rank_of_score(&self, before: impl Fn(f64) -> bool) -> usize {
         self.tree.rank(|pair| before(pair.score()))
     }
 
-    /// How many members come before this one, and its score.
+    /// Returns a member's rank and score.
     pub(super) fn locate(&self, name: &[u8]) -> Option<(usize, f64)> {
         let (_, id) = self.find(self.index.hash(name), name)?;
         let score = self.members.get(id)?.score;
@@ -375,14 +381,14 @@ impl Scored {
         self.tree.walk(|pair| pair.score() < scores.start, |pair| pair.score() < scores.end && visit(pair));
     }
 
-    /// Shows the members of a range of positions, with their scores.
+    /// Visits the members in a rank range with their scores.
     pub(super) fn each(&self, range: Range<usize>, reverse: bool, mut show: impl FnMut(f64, &[u8])) {
         let mut slices = self.tree.slices(range);
         let mut names: ArrayVec<&[u8], NODE_MAX> = ArrayVec::new();
         while let Some(pairs) = if reverse { slices.next_back() } else { slices.next() } {
             names.clear();
             names.extend(pairs.iter().map(|pair| self.members.name(pair.id)));
-            // Long names have blocks of their own.
+            // Long names are separate allocations, so prefetch them.
             names.iter().filter_map(|name| name.first()).for_each(prefetch::whole);
             let members = pairs.iter().zip(&names);
             let visit = |(pair, name): (&Pair, &&[u8])| show(pair.score(), name);
@@ -390,12 +396,12 @@ impl Scored {
         }
     }
 
-    /// The members of a range of positions, with their scores, lowest first.
+    /// Iterates over the members in a rank range with their scores, lowest first.
     pub(super) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = (f64, Text<'_>)> {
         self.tree.range(range).map(|pair| (pair.score(), Text::Bytes(self.members.name(pair.id))))
     }
 
-    /// Shows about `count` members. Returns the next cursor, or 0 at the end.
+    /// Visits about `count` members. Returns the next cursor, or 0 at the end.
     pub(super) fn scan(&self, cursor: u64, count: usize, mut show: impl FnMut(f64, &[u8])) -> u64 {
         self.index.scan(cursor, count, |handle| {
             if let Some(member) = handle.id().and_then(|id| self.members.get(id)) {
@@ -404,7 +410,7 @@ impl Scored {
         })
     }
 
-    /// Bytes that it takes.
+    /// Memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         size_of::<Members>()
             + size_of::<Tree>()
@@ -434,7 +440,7 @@ impl Scored {
             + self.tree.recounted()
     }
 
-    /// Continues to compact the members (part 0), the index (1) and the tree (2).
+    /// Resumes defragmenting the members (`at.part` is 0), the index (1) and the tree (2).
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         if at.part == 0 {
             if at.index == 0 {

@@ -1,5 +1,5 @@
-//! What decides a value's encoding and order, apart from its elements. A value that comes back from the disk gets it again, so
-//! that a scan continues where it was.
+//! The state, other than its elements, that determines a value's encoding and iteration order. It is restored
+//! when a value is loaded from disk, so that scan cursors stay valid.
 
 use std::hash::BuildHasher;
 
@@ -8,7 +8,7 @@ use foldhash::quality::FoldHasher;
 
 use super::{Hash, Set, Value, ValueRef, ZSet};
 
-/// The seed of the hashes in one table. Each table has its own.
+/// A per-table hash seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seed(pub(crate) u64);
 
@@ -27,14 +27,15 @@ impl BuildHasher for Seed {
     }
 }
 
-/// The form of a value.
+/// How a value is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// The one that follows from its elements.
+    /// The default encoding for the value's elements.
     Usual,
-    /// A string that was changed in place, a list that has outgrown the limit, or a set that has had other members than numbers.
+    /// A string that was modified in place, a list that has exceeded the small-list limit, or a set that has
+    /// held non-integer members.
     Grown,
-    /// A table.
+    /// A hash table with the given seed.
     Table(Seed),
 }
 
@@ -51,7 +52,7 @@ impl Shape {
         seed.map_or(if is_grown { Self::Grown } else { Self::Usual }, Self::Table)
     }
 
-    /// Gives this shape to a set, a hash or a sorted set without elements.
+    /// Applies this shape to an empty set, hash or sorted set, before its elements are added.
     pub(crate) fn before_elements(self, value: &mut Value) {
         match (self, value) {
             (Self::Table(seed), Value::Hash(hash)) => *hash = Hash::seeded(seed),
@@ -62,7 +63,7 @@ impl Shape {
         }
     }
 
-    /// Gives this shape to a list that has its elements.
+    /// Applies this shape to a list, after its elements have been added.
     pub(crate) fn after_elements(self, value: &mut Value) {
         if let (Self::Grown, Value::List(list)) = (self, value) {
             list.make_large();

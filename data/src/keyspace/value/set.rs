@@ -18,7 +18,7 @@ use crate::resp::parse_i64;
 #[derive(Clone, Debug)]
 pub struct Set(Form);
 
-/// The forms from small to large. A set never returns to a smaller form.
+/// The set encodings, from smallest to largest. A set never converts back to a smaller encoding.
 #[derive(Clone, Debug)]
 enum Form {
     Integers(IntSet),
@@ -33,12 +33,12 @@ impl Default for Set {
 }
 
 impl Set {
-    /// A large one without members.
+    /// Creates an empty set with the large encoding.
     pub(super) fn seeded(seed: Seed) -> Self {
         Self(Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))))
     }
 
-    /// A small one without members that is not only for numbers.
+    /// Creates an empty set with the packed encoding rather than the integer encoding.
     pub(super) fn of_texts() -> Self {
         Self(Form::Packed(Packed::default()))
     }
@@ -56,13 +56,13 @@ impl Set {
         if let Form::Table(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
-    /// The block of a small one.
+    /// The packed block, if the set uses the packed encoding.
     #[inline]
     pub(super) fn packed(&self) -> Option<&Packed> {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
     }
 
-    /// The table of a large one that is not in parts.
+    /// The table, if the set uses the large encoding and is not chunked.
     #[inline]
     pub(super) fn fields(&self) -> Option<&Fields> {
         if let Form::Table(fields) = &self.0 { fields.whole() } else { None }
@@ -78,7 +78,7 @@ impl Set {
         }
     }
 
-    /// Whether it has no members.
+    /// Whether the set has no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -94,7 +94,7 @@ impl Set {
         }
     }
 
-    /// Adds a member. Returns whether it is a new one.
+    /// Adds a member. Returns whether it is new.
     pub fn insert(&mut self, member: &[u8]) -> bool {
         self.insert_within(Limits::current(), member)
     }
@@ -110,7 +110,8 @@ impl Set {
                 if let Some(number) = number.filter(|_| fits) {
                     return integers.insert(number);
                 }
-                // A set with too many numbers for the first form is too large for the second form as well.
+                // A set with too many members for the integer encoding is also too large for the packed
+                // encoding.
                 self.grow(limits, member, number.is_none());
             }
             Form::Packed(packed) => {
@@ -136,7 +137,7 @@ impl Set {
         }
     }
 
-    /// Changes to the next form that fits, because `member` is to be added.
+    /// Converts the set to the next encoding that can also hold `member`.
     fn grow(&mut self, limits: Limits, member: &[u8], may_pack: bool) {
         let longest = self.iter().map(|member| member.len()).fold(member.len(), usize::max);
         if may_pack && self.len() < limits.set_entries && longest <= limits.set_value {
@@ -150,7 +151,7 @@ impl Set {
         }
     }
 
-    /// Removes a member. Returns whether there was one.
+    /// Removes a member. Returns whether it was present.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         match &mut self.0 {
             Form::Integers(integers) => parse_i64(member).is_some_and(|number| integers.remove(number)),
@@ -162,7 +163,7 @@ impl Set {
         }
     }
 
-    /// Removes the member at a position below the length, and returns it.
+    /// Removes and returns the member at `index`.
     pub fn take_nth(&mut self, index: usize) -> Option<Box<[u8]>> {
         let taken: Box<[u8]> = match &mut self.0 {
             Form::Integers(integers) => {
@@ -190,7 +191,7 @@ impl Set {
         }
     }
 
-    /// The member at a position below the length. Any change of the set can change positions.
+    /// Returns the member at `index`. Any change to the set may change the indices.
     #[must_use]
     pub fn nth(&self, index: usize) -> Option<Text<'_>> {
         match &self.0 {
@@ -200,7 +201,7 @@ impl Set {
         }
     }
 
-    /// The members at these positions below the length. A position may occur more than once.
+    /// Returns the members at `positions`, which must be in range and may contain duplicates.
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<Text<'_>> {
         let is_small = matches!(self.0, Form::Integers(_) | Form::Packed(_));
@@ -211,7 +212,7 @@ impl Set {
         positions.iter().filter_map(|index| self.nth(*index)).collect()
     }
 
-    /// Shows about `count` members. Returns the next cursor, or 0 at the end.
+    /// Visits about `count` members. Returns the next cursor, or 0 at the end.
     pub fn scan(&self, cursor: u64, count: usize, mut show: impl FnMut(&[u8])) -> u64 {
         match &self.0 {
             Form::Integers(_) | Form::Packed(_) => {
@@ -230,12 +231,12 @@ impl Set {
         }
     }
 
-    /// Whether the set is large enough to be shown in parts.
+    /// Whether the set is large enough for incremental traversal.
     pub(super) fn can_tap(&self) -> bool {
         matches!(self.0, Form::Table(_))
     }
 
-    /// Begins to show the set in parts.
+    /// Starts an incremental traversal of the set.
     pub(super) fn set_tap(&mut self, tap: Tap) {
         if let Form::Table(members) = &mut self.0 {
             members.set_tap(tap, |member, _, _| Element::One(member));
@@ -246,12 +247,12 @@ impl Set {
         if let Form::Table(members) = &self.0 { members.tap(reader) } else { None }
     }
 
-    /// Shows a few more members. Returns whether any were left.
+    /// Emits a few more members to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         if let Form::Table(members) = &mut self.0 { members.show_more(reader) } else { false }
     }
 
-    /// About how many blocks of memory the set has.
+    /// Approximate number of allocations that the set owns.
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
             Form::Integers(_) | Form::Packed(_) => 1,

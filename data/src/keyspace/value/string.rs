@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::keyspace::compaction::Mover;
 use crate::resp::parse_i64;
 
-/// Redis stores strings up to this length in the object of their key.
+/// Maximum length of a string that Redis stores with the `embstr` encoding.
 const EMBEDDED_MAX: usize = 44;
 
-/// Strings from this length on are shared with snapshots, which show them in parts.
+/// Strings of at least this length are shared with snapshots, which write them incrementally.
 pub const LONG: usize = 1024 * 1024;
 
 #[derive(Clone, Debug)]
 enum Bytes {
     Own(Vec<u8>),
-    /// The bytes of a long string. They are copied when the string is changed while a snapshot shows it.
+    /// The bytes of a long string. They are copied on write while a snapshot holds a reference.
     Shared(Arc<Vec<u8>>),
 }
 
@@ -45,7 +45,8 @@ impl Default for Bytes {
     }
 }
 
-/// The result of [`Str::count`] plus one; 0 if it is not known. It takes room that a [`Str`] has to spare.
+/// The cached result of [`Str::count`] plus one, or 0 if unknown. It fits in otherwise unused padding in
+/// [`Str`].
 #[derive(Debug, Default)]
 struct Counted(AtomicU32);
 
@@ -55,35 +56,35 @@ impl Clone for Counted {
     }
 }
 
-/// A string of bytes.
+/// A byte string.
 #[derive(Clone, Debug, Default)]
 pub struct Str {
     bytes: Bytes,
-    /// Whether it was changed in place, which `OBJECT ENCODING` shows.
+    /// Whether the string was modified in place, which affects `OBJECT ENCODING`.
     edited: bool,
     counted: Counted,
 }
 
 impl Str {
-    /// A string of these bytes.
+    /// Creates a string from `bytes`.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
         Self::with_history(bytes, false)
     }
 
-    /// A string of these bytes; `edited`: it was changed in place at some time.
+    /// Creates a string from `bytes`. `edited` marks it as having been modified in place.
     #[must_use]
     pub fn with_history(bytes: &[u8], edited: bool) -> Self {
         Self { bytes: bytes.to_vec().into(), edited, counted: Counted::default() }
     }
 
-    /// Whether it was changed in place.
+    /// Whether the string was modified in place.
     #[must_use]
     pub fn is_edited(&self) -> bool {
         self.edited
     }
 
-    /// Its bytes.
+    /// The string's contents.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match &self.bytes {
@@ -92,30 +93,30 @@ impl Str {
         }
     }
 
-    /// The bytes of a long string, as a reference that later changes do not affect.
+    /// Returns a shared reference to a long string's bytes. Later changes do not affect it.
     pub(crate) fn share(&self) -> Option<Arc<Vec<u8>>> {
         if let Bytes::Shared(bytes) = &self.bytes { Some(Arc::clone(bytes)) } else { None }
     }
 
-    /// Its length in bytes.
+    /// The length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes().len()
     }
 
-    /// Whether it has no bytes.
+    /// Whether the string is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes().is_empty()
     }
 
-    /// Replaces its bytes.
+    /// Replaces the contents.
     pub fn set(&mut self, bytes: &[u8]) {
         *self = Self::new(bytes);
     }
 
-    /// Like [`Str::set`], in the block that the string has. Returns false, and changes nothing, if the new bytes do not fit
-    /// it well.
+    /// Like [`Str::set`], but reuses the existing allocation. Returns false and changes nothing unless the
+    /// new length is close to the capacity.
     pub(in crate::keyspace) fn refill(&mut self, bytes: &[u8]) -> bool {
         let Bytes::Own(own) = &mut self.bytes else { return false };
         let fits =
@@ -128,7 +129,7 @@ impl Str {
         fits
     }
 
-    /// Adds bytes at its end.
+    /// Appends bytes.
     pub fn append(&mut self, bytes: &[u8]) {
         self.edit(|own| own.extend_from_slice(bytes));
     }
@@ -138,7 +139,8 @@ impl Str {
         (self.edited, self.counted) = (true, Counted::default());
     }
 
-    /// What `count` returns for the bytes. The result is remembered until they change, so every caller must count the same way.
+    /// Returns the result of `count` for the string. The result is cached until the string changes, so all
+    /// callers must pass an equivalent function.
     pub(in crate::keyspace) fn count<E>(
         &self,
         count: impl FnOnce(&[u8]) -> Result<u64, E>,
@@ -153,7 +155,7 @@ impl Str {
         Ok(count)
     }
 
-    /// Overwrites the bytes from `offset` on. A shorter string is filled up with zero bytes first.
+    /// Overwrites bytes starting at `offset`. A shorter string is zero-padded first.
     pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         self.edit(|own| {

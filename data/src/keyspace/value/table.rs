@@ -1,30 +1,29 @@
-//! A hash table that grows and shrinks in small steps at any size, by linear hashing.
+//! A hash table that uses linear hashing to grow and shrink in small steps at any size.
 //!
-//! The table consists of segments of about a hundred elements. The low bits of an element's hash choose the segment. As
-//! the table grows, one segment after the other is split in two. So no operation moves more than a few hundred
-//! elements. Within a segment, elements are near the position that the high bits of their hashes choose (linear
-//! probing).
+//! The table consists of segments of about a hundred elements, selected by the low bits of the hash. As the
+//! table grows, segments are split one at a time, so no operation moves more than a few hundred elements.
+//! Each segment uses linear probing, starting from a home position given by the high bits of the hash.
 
 use std::hash::{BuildHasher, Hasher as _};
 
 use super::Seed;
 use crate::keyspace::compaction::{Mover, Progress};
 
-/// Elements per segment above which a segment is split.
+/// A segment is split when the average number of elements per segment exceeds this.
 const SPLIT_ABOVE: usize = 128;
 
-/// Elements per segment below which two segments become one.
+/// Two segments are merged when the average number of elements per segment falls below this.
 const MERGE_BELOW: usize = 32;
 
-/// The smallest segment.
+/// Minimum number of slots per segment.
 const SLOTS_MIN: usize = 4;
 
-/// One place for an element, which may be empty.
+/// A table slot, which holds one element or is empty.
 pub(super) trait Slot: Default {
     /// The hash of the element, or `None` if there is none.
     fn hash(&self) -> Option<u32>;
 
-    /// Whether there is no element.
+    /// Whether the slot is empty.
     fn is_empty(&self) -> bool;
 }
 
@@ -41,12 +40,12 @@ struct Segment<S> {
     len: usize,
 }
 
-/// The next larger size of a segment. All sizes are sizes that allocators use.
+/// Returns the next larger segment capacity. All capacities match allocator size classes.
 fn larger(slots: usize) -> usize {
     slots + (1 << slots.max(SLOTS_MIN).ilog2()) / 4
 }
 
-/// The size of a segment for `len` elements and some more.
+/// Returns the segment capacity for `len` elements, with some headroom.
 fn fitting(len: usize) -> usize {
     let mut slots = SLOTS_MIN;
     while slots * 5 < len * 8 {
@@ -55,7 +54,7 @@ fn fitting(len: usize) -> usize {
     slots
 }
 
-/// The position at which an element with this hash belongs, among `slots` positions.
+/// Returns the home position of a hash in a segment of `slots` slots.
 fn home(hash: u32, slots: usize) -> usize {
     ((u64::from(hash) * slots as u64) >> u32::BITS) as usize
 }
@@ -69,7 +68,7 @@ impl<S: Slot> Segment<S> {
         self.len * 6 >= self.slots.len() * 5
     }
 
-    /// The first position for which `stop` is true, counted from the position where this hash belongs.
+    /// Probes from the hash's home position and returns the first position that satisfies `stop`.
     fn probe(&self, hash: u32, mut stop: impl FnMut(&S) -> bool) -> Option<usize> {
         let home = home(hash, self.slots.len());
         let (before, from) = self.slots.split_at_checked(home)?;
@@ -111,7 +110,7 @@ impl<S: Slot> Segment<S> {
         }
     }
 
-    /// Removes the element at a position, and moves the elements behind it nearer to where they belong.
+    /// Removes the element at `index`, and shifts the following elements back towards their home positions.
     fn take(&mut self, index: usize) -> Option<S> {
         let slots = self.slots.len();
         let taken = self.slots.get_mut(index).map(std::mem::take)?;
@@ -120,7 +119,7 @@ impl<S: Slot> Segment<S> {
         loop {
             next = if next + 1 == slots { 0 } else { next + 1 };
             let Some(hash) = self.slots.get(next).and_then(|slot| slot.hash()) else { break };
-            // How far the element is from where it belongs, and from the free slot.
+            // Compare the element's distance from its home position with its distance from the free slot.
             let behind = |from: usize| if next >= from { next - from } else { next + slots - from };
             if behind(home(hash, slots)) >= behind(free) {
                 self.slots.swap(free, next);
@@ -135,7 +134,7 @@ impl<S: Slot> Segment<S> {
 #[derive(Clone, Debug)]
 pub(super) struct Table<S> {
     segments: Vec<Segment<S>>,
-    /// Slots of all segments.
+    /// Total number of slots in all segments.
     slots: usize,
     len: usize,
     pub(super) seed: Seed,
@@ -155,7 +154,7 @@ impl<S: Slot> Table<S> {
         self.len
     }
 
-    /// Bytes that the table takes, without memory that its elements own.
+    /// Memory used by the table, in bytes, excluding memory that its elements own.
     pub(super) fn memory(&self) -> usize {
         size_of::<Self>() + self.segments.capacity() * size_of::<Segment<S>>() + self.slots * size_of::<S>()
     }
@@ -168,7 +167,7 @@ impl<S: Slot> Table<S> {
         (hash ^ hash >> 32) as u32
     }
 
-    /// The segment of a hash among `segments`.
+    /// Returns the segment index for a hash in a table with `segments` segments.
     fn segment_of(hash: u32, segments: usize) -> usize {
         let mask = segments.next_power_of_two() - 1;
         let index = hash as usize & mask;
@@ -188,12 +187,12 @@ impl<S: Slot> Table<S> {
         slots.get(home(hash, slots.len()))
     }
 
-    /// The element at a place.
+    /// Returns the element at `place`.
     pub(super) fn get(&self, place: Place) -> Option<&S> {
         self.segments.get(place.segment)?.slots.get(place.slot)
     }
 
-    /// The element at a place. It may only be replaced by one with the same hash.
+    /// Returns the element at `place`. It may only be replaced by an element with the same hash.
     pub(super) fn get_mut(&mut self, place: Place) -> Option<&mut S> {
         self.segments.get_mut(place.segment)?.slots.get_mut(place.slot)
     }
@@ -233,19 +232,19 @@ impl<S: Slot> Table<S> {
         self.segments.push(segment);
     }
 
-    /// The segment from which the last of `segments` was split.
+    /// Returns the segment from which segment `last` was split.
     fn other_half(last: usize) -> usize {
         last - (1 << last.ilog2())
     }
 
-    /// Adds a segment, with half of the elements of another one.
+    /// Adds a segment by splitting an existing one in half.
     fn split(&mut self) {
         let new = self.segments.len();
         let index = Self::other_half(new);
         let Some(segment) = self.segments.get_mut(index) else { return };
         let mut whole = std::mem::take(segment);
         self.slots -= whole.slots.len();
-        // About half of the elements move. There is room for a few more.
+        // About half of the elements move. Leave some headroom.
         let room = fitting(whole.len / 2 + whole.len / 16);
         let (mut stays, mut moves) = (Segment::with_slots(room), Segment::with_slots(room));
         for slot in &mut whole.slots {
@@ -286,10 +285,10 @@ impl<S: Slot> Table<S> {
         all.ilog2() - u32::from(!is_split)
     }
 
-    /// Shows about `count` elements. Returns the next cursor, or 0 at the end.
+    /// Visits about `count` elements. Returns the next cursor, or 0 at the end.
     ///
-    /// The order is that of the hashes with their bits reversed. Growing and shrinking do not change it, so an element
-    /// that exists during the whole scan is shown. The elements of one segment are next to each other in this order.
+    /// Elements are visited in bit-reversed hash order, in which each segment is contiguous. Resizing does
+    /// not change this order, so an element that exists for the whole scan is always visited.
     pub(super) fn scan(&self, cursor: u64, count: usize, mut show: impl FnMut(&S)) -> u64 {
         let mut left = count.max(1);
         let mut cursor = cursor;
@@ -325,7 +324,7 @@ impl<S: Slot> Table<S> {
         self.memory() - self.slots * size_of::<S>() + slots * size_of::<S>()
     }
 
-    /// Continues to compact from the segment `at` on.
+    /// Resumes defragmentation at segment `at`.
     pub(super) fn compact(&mut self, at: &mut usize, mover: &mut Mover<'_>) -> Progress
     where
         S: Clone,

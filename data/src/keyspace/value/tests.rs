@@ -1,4 +1,4 @@
-//! Tests of every type against a plain model, across the thresholds between its forms.
+//! Tests every type against a simple model, across its encoding thresholds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub(super) const LIMITS: Limits = Limits {
     stream_entries: 100,
 };
 
-/// Texts of all stored forms: numbers of each width, and texts with each kind of length.
+/// Generates strings that cover every element encoding: each integer width and each length prefix.
 fn text() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         8 => (-3i64..40).prop_map(|n| n.to_string().into_bytes()),
@@ -365,8 +365,8 @@ proptest! {
             if cursor == 0 {
                 break;
             }
-            // Whole pages are shown, so there can be more elements than asked for: up to two pages that are about to be
-            // split.
+            // A scan returns whole pages, so it can exceed the requested count by up to two pages that are
+            // about to be split.
             prop_assert!((count..count + 200).contains(&(seen.len() - before)));
         }
         prop_assert_eq!(seen.len(), len as usize);
@@ -376,7 +376,7 @@ proptest! {
     }
 }
 
-/// From some size on, removals in a row load other members in advance.
+/// Above a certain size, consecutive removals prefetch other members.
 #[test]
 fn a_large_sorted_set_keeps_its_order_while_it_is_drained() {
     const LEN: u32 = 20_200;

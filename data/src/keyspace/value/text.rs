@@ -3,10 +3,10 @@
 use std::fmt;
 use std::ops::Deref;
 
-/// Bytes of the longest decimal of 64 bits.
+/// Maximum length of a 64-bit integer in decimal.
 const DIGITS_MAX: usize = 20;
 
-/// An element of a collection. It reads as a slice of bytes.
+/// An element of a collection. Dereferences to a byte slice.
 #[derive(Clone, Copy)]
 pub enum Text<'a> {
     /// The element is stored as text.

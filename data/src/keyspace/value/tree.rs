@@ -1,7 +1,7 @@
-//! Scores and ids in order, in a B+-tree that counts its pairs. It finds a pair by its position, and the position by
-//! the order.
+//! A counted B+-tree of (score, ID) pairs. It supports lookup by rank, and finding the rank of a pair.
 //!
-//! The tree does not know the order. Callers describe a place by a predicate that is true for all pairs before it.
+//! The tree does not define the order itself. Callers identify a position with a predicate that is true for
+//! all pairs before it.
 
 use std::ops::Range;
 
@@ -11,16 +11,16 @@ use smallvec::SmallVec;
 use crate::keyspace::compaction::{Mover, Progress};
 use crate::keyspace::prefetch;
 
-/// The most pairs of a leaf, and the most children of an inner node.
+/// Maximum number of pairs per leaf, and of children per inner node.
 pub(super) const NODE_MAX: usize = 64;
 
 /// A node smaller than this is merged with a neighbour if both together are small enough.
 const NODE_MIN: usize = NODE_MAX / 4;
 
-/// The largest result of a merge. It is below the maximum, so that the node is not split again at once.
+/// Maximum size of a merged node. It is below `NODE_MAX` so that the node is not split again immediately.
 const MERGED_MAX: usize = NODE_MAX * 3 / 4;
 
-/// A score, and the id of its member. The score is cut in two, so that a pair takes twelve bytes.
+/// A score and its member's ID. The score is stored as two halves, so that a pair takes only 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pair {
     score: [u32; 2],
@@ -46,7 +46,7 @@ enum Node {
     Inner(Box<Inner>),
 }
 
-/// Child nodes, with the number of pairs below each, and the last of these pairs.
+/// An inner node: its children, with the pair count and last pair of each subtree.
 #[derive(Clone, Debug, Default)]
 struct Inner {
     counts: Vec<u32>,
@@ -54,8 +54,8 @@ struct Inner {
     nodes: Vec<Node>,
 }
 
-/// Splits a full row, and returns the right part. That is half of the row; but if the row grows at one end, nearly all
-/// elements stay together.
+/// Splits a full vector and returns the right part. The split is normally in the middle, but after an
+/// insertion at either end, nearly all elements stay together.
 fn split<T>(row: &mut Vec<T>, at: usize) -> Vec<T> {
     let half = match at {
         0 => 1,
@@ -69,7 +69,8 @@ fn add<T>(row: &mut Vec<T>, at: usize, new: T) {
     row.insert(at.min(row.len()), new);
 }
 
-/// Loads the ways to up to `N` scores into the processor's caches, each in its tree. All descend one level at a time.
+/// Prefetches the search paths for up to `N` scores, each in its own tree. All searches descend in lockstep,
+/// one level at a time.
 pub(super) fn warm<'a, const N: usize>(scores: impl Iterator<Item = (&'a Tree, f64)>) {
     let mut nodes: ArrayVec<_, N> = scores.take(N).map(|(tree, score)| (&tree.root, score)).collect();
     while !nodes.is_empty() {
@@ -97,14 +98,16 @@ pub(super) fn warm<'a, const N: usize>(scores: impl Iterator<Item = (&'a Tree, f
     }
 }
 
-/// How many pairs of a leaf `before` is true for. A binary search alone would wait for one cache line after the other.
+/// Counts the pairs in a leaf that satisfy `before`. Prefetches the leaf first, because a binary search alone
+/// would stall on each cache line in turn.
 fn position(pairs: &[Pair], before: &impl Fn(Pair) -> bool) -> usize {
     prefetch::whole(pairs);
     pairs.partition_point(|pair| before(*pair))
 }
 
-/// How many pairs have a lower score. In a binary search each of six comparisons waits for the one before it; here two
-/// rounds of independent comparisons find the right eight pairs, and the place among them.
+/// Counts the pairs with a score below `score`. A binary search would need six dependent comparisons.
+/// Instead, one round of independent comparisons finds the right group of eight pairs, and a second round
+/// finds the position within it.
 #[inline]
 fn below(pairs: &[Pair], score: f64) -> usize {
     const STEP: usize = 8;
@@ -187,7 +190,7 @@ impl Node {
         }
     }
 
-    /// Number of pairs below.
+    /// Number of pairs in this subtree.
     fn count(&self) -> usize {
         match self {
             Self::Leaf(pairs) => pairs.len(),
@@ -202,7 +205,7 @@ impl Node {
         }
     }
 
-    /// Bytes that it takes, without its children and itself.
+    /// Heap memory owned directly by this node, in bytes, excluding its descendants.
     fn own_memory(&self) -> usize {
         match self {
             Self::Leaf(pairs) => pairs.capacity() * size_of::<Pair>(),
@@ -218,12 +221,13 @@ impl Node {
                 a.lasts.extend(b.lasts);
                 a.nodes.extend(b.nodes);
             }
-            // All children of a node have the same height, so nothing else occurs.
+            // Unreachable, because siblings always have the same height.
             _ => {}
         }
     }
 
-    /// Inserts a pair behind all pairs for which `before` is true. If the node is split, its right part is returned.
+    /// Inserts a pair after all pairs that satisfy `before`. Returns the new right sibling if the node was
+    /// split.
     fn insert(&mut self, before: &impl Fn(Pair) -> bool, new: Pair, bytes: &mut usize) -> Option<Self> {
         let old = self.own_memory();
         let right = match self {
@@ -278,7 +282,7 @@ impl Node {
         }
     }
 
-    /// Gives the first pair for which `before` is false another id.
+    /// Changes the ID of the first pair for which `before` is false.
     fn set_id(&mut self, before: &impl Fn(Pair) -> bool, id: u32) {
         match self {
             Self::Leaf(pairs) => {
@@ -293,7 +297,7 @@ impl Node {
         }
     }
 
-    /// How many pairs `before` is true for.
+    /// Counts the pairs that satisfy `before`.
     fn rank(&self, before: &impl Fn(Pair) -> bool) -> usize {
         match self {
             Self::Leaf(pairs) => position(pairs, before),
@@ -305,8 +309,8 @@ impl Node {
         }
     }
 
-    /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false. Returns whether it
-    /// never did.
+    /// Visits pairs in order, starting at the first for which `before` is false, until `show` returns false.
+    /// Returns whether the walk should continue.
     fn walk(&self, before: &impl Fn(Pair) -> bool, show: &mut impl FnMut(Pair) -> bool) -> bool {
         match self {
             Self::Leaf(pairs) => pairs.iter().skip(position(pairs, before)).all(|pair| show(*pair)),
@@ -316,7 +320,7 @@ impl Node {
         }
     }
 
-    /// Adds the slices of leaves that make up a range of positions to `cuts`.
+    /// Appends the leaf slices that cover a rank range to `cuts`.
     fn cut<'a>(&'a self, range: Range<usize>, cuts: &mut Cuts<'a>) {
         match self {
             Self::Leaf(pairs) => cuts.extend(pairs.get(range.start..range.end.min(pairs.len()))),
@@ -336,7 +340,7 @@ impl Node {
         }
     }
 
-    /// Compacts the nodes behind the first `skipped` pairs, and adds the pairs of the leaves that it visits to `done`.
+    /// Defragments the nodes after the first `skipped` pairs, and adds the number of pairs visited to `done`.
     fn compact(&mut self, mut skipped: usize, done: &mut usize, mover: &mut Mover<'_>) -> Progress {
         let inner = match self {
             Self::Leaf(pairs) => {
@@ -362,11 +366,11 @@ impl Node {
     }
 }
 
-/// Pairs in order.
+/// An ordered tree of pairs.
 #[derive(Clone, Debug)]
 pub(super) struct Tree {
     root: Node,
-    /// Bytes of all nodes.
+    /// Memory used by all nodes, in bytes.
     bytes: usize,
 }
 
@@ -377,7 +381,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Inserts a pair behind all pairs for which `before` is true.
+    /// Inserts a pair after all pairs that satisfy `before`.
     pub(super) fn insert(&mut self, before: impl Fn(Pair) -> bool, new: Pair) {
         let Some(right) = self.root.insert(&before, new, &mut self.bytes) else { return };
         let left = std::mem::replace(&mut self.root, Node::Leaf(Vec::new()));
@@ -399,17 +403,17 @@ impl Tree {
         }
     }
 
-    /// Gives the first pair for which `before` is false another id.
+    /// Changes the ID of the first pair for which `before` is false.
     pub(super) fn set_id(&mut self, before: impl Fn(Pair) -> bool, id: u32) {
         self.root.set_id(&before, id);
     }
 
-    /// How many pairs `before` is true for.
+    /// Counts the pairs that satisfy `before`.
     pub(super) fn rank(&self, before: impl Fn(Pair) -> bool) -> usize {
         self.root.rank(&before)
     }
 
-    /// The position of a pair, if no pair before it has the same score. This needs no names.
+    /// Returns a pair's rank if it is the first pair with its score. This avoids comparing names.
     pub(super) fn rank_of_first(&self, pair: Pair) -> Option<usize> {
         let (mut node, mut rank) = (&self.root, 0);
         loop {
@@ -427,12 +431,12 @@ impl Tree {
         }
     }
 
-    /// Shows the pairs in order, from the first for which `before` is false, until `show` returns false.
+    /// Visits pairs in order, starting at the first for which `before` is false, until `show` returns false.
     pub(super) fn walk(&self, before: impl Fn(Pair) -> bool, mut show: impl FnMut(Pair) -> bool) {
         self.root.walk(&before, &mut show);
     }
 
-    /// The pairs of a range of positions, in slices of at most [`NODE_MAX`].
+    /// Iterates over the pairs in a rank range, in slices of at most [`NODE_MAX`].
     pub(super) fn slices(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &[Pair]> {
         let mut cuts = Cuts::new();
         if !range.is_empty() {
@@ -441,12 +445,12 @@ impl Tree {
         cuts.into_iter()
     }
 
-    /// The pairs of a range of positions.
+    /// Iterates over the pairs in a rank range.
     pub(super) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = Pair> {
         self.slices(range).flatten().copied()
     }
 
-    /// Bytes of all nodes.
+    /// Memory used by all nodes, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.bytes
     }
@@ -469,7 +473,7 @@ impl Tree {
         check(&self.root)
     }
 
-    /// Continues to compact from the pair at position `at` on.
+    /// Resumes defragmentation at the pair with rank `at`.
     pub(super) fn compact(&mut self, at: &mut usize, mover: &mut Mover<'_>) -> Progress {
         if *at >= self.root.count().max(1) {
             return Progress::Continue(());

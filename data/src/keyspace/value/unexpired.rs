@@ -1,4 +1,4 @@
-//! A hash as clients see it: without the fields that have expired but are not removed yet.
+//! The client-visible view of a hash, which hides fields that have expired but not yet been removed.
 
 use either::Either;
 
@@ -8,12 +8,12 @@ use super::{Hash, Text};
 #[derive(Clone, Copy, Debug)]
 pub struct Unexpired<'a> {
     hash: &'a Hash,
-    /// Fields whose time is before this are hidden. It is 0 if there are none.
+    /// Fields that expired before this time are hidden. 0 if no field has expired.
     now: u64,
 }
 
 impl<'a> Unexpired<'a> {
-    /// The hash at this Unix time in milliseconds.
+    /// Creates a view of `hash` as of `now` (Unix milliseconds).
     #[inline]
     #[must_use]
     pub fn new(hash: &'a Hash, now: u64) -> Self {
@@ -26,12 +26,12 @@ impl<'a> Unexpired<'a> {
         self.now != 0
     }
 
-    /// Fields whose time is before this are hidden.
+    /// The cutoff time. Fields that expired before it are hidden.
     pub(crate) fn now(self) -> u64 {
         self.now
     }
 
-    /// The hash with its hidden fields.
+    /// The underlying hash, including hidden fields.
     #[must_use]
     pub fn whole(self) -> &'a Hash {
         self.hash
@@ -41,7 +41,7 @@ impl<'a> Unexpired<'a> {
         expire_at == 0 || expire_at >= self.now
     }
 
-    /// The number of fields. The time that this takes grows with the number of hidden ones.
+    /// The number of visible fields. Takes time proportional to the number of hidden fields.
     #[must_use]
     pub fn count(self) -> usize {
         self.hash.len() - if self.hides_any() { self.hash.expired(self.now).count() } else { 0 }
@@ -54,7 +54,7 @@ impl<'a> Unexpired<'a> {
         if self.hides_any() { self.get_expiring(field).map(|(value, _)| value) } else { self.hash.get(field) }
     }
 
-    /// The value of a field, and when it expires (0: never).
+    /// Returns a field's value and expiry time (0 if it has no TTL).
     #[must_use]
     pub fn get_expiring(self, field: &[u8]) -> Option<(Text<'a>, u64)> {
         self.hash.get_expiring(field).filter(|(_, time)| self.shows(*time))
@@ -69,7 +69,8 @@ impl<'a> Unexpired<'a> {
         Either::Right(shown.map(|(field, value, _)| (field, value)))
     }
 
-    /// The fields at these positions below [`Unexpired::count`]. A position may occur more than once.
+    /// Returns the fields at `positions`, which must be less than [`Unexpired::count`] and may contain
+    /// duplicates.
     #[must_use]
     pub fn pick(self, positions: &[usize]) -> Vec<(Text<'a>, Text<'a>)> {
         if !self.hides_any() {
@@ -79,7 +80,7 @@ impl<'a> Unexpired<'a> {
             let mut hidden: Vec<_> =
                 self.hash.expired(self.now).map(|field| parted.position(field)).collect();
             hidden.sort_unstable();
-            // For each hidden field, how many others come before it.
+            // For each hidden field, compute the number of visible fields before it.
             hidden
                 .iter_mut()
                 .enumerate()
@@ -99,7 +100,7 @@ impl<'a> Unexpired<'a> {
         found.or_else(|| self.pick(&[random.usize(..self.count().max(1))]).pop()).map(|(field, _)| field)
     }
 
-    /// Checks about `count` fields, and shows those that are not hidden. Returns the next cursor, or 0 at the end.
+    /// Checks about `count` fields and visits the visible ones. Returns the next cursor, or 0 at the end.
     pub fn scan(self, cursor: u64, count: usize, mut show: impl FnMut(&[u8], &[u8])) -> u64 {
         self.hash.scan(cursor, count, |field, value| {
             if !self.hides_any() || self.get(field).is_some() {

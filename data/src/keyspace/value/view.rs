@@ -3,14 +3,14 @@
 use super::fields::Fields;
 use super::{Bloom, Hash, List, Set, Str, Stream, Value, ZSet};
 
-/// A value as it stands in the keyspace.
+/// A reference to a value in the keyspace.
 #[derive(Clone, Copy, Debug)]
 pub enum ValueRef<'a> {
     /// A string.
     Str {
-        /// Its bytes.
+        /// The string's contents.
         bytes: &'a [u8],
-        /// Whether it was changed in place.
+        /// Whether the string was modified in place.
         edited: bool,
     },
     /// A list.
@@ -42,13 +42,13 @@ impl<'a> From<&'a Value> for ValueRef<'a> {
 }
 
 impl<'a> ValueRef<'a> {
-    /// The bytes, if it is a string.
+    /// The contents, if the value is a string.
     #[must_use]
     pub fn string(self) -> Option<&'a [u8]> {
         if let Self::Str { bytes, .. } = self { Some(bytes) } else { None }
     }
 
-    /// The table of a large hash or set that is not in parts.
+    /// The table of a large hash or set, unless it is chunked.
     #[inline]
     pub(in crate::keyspace) fn fields(self) -> Option<&'a Fields> {
         match self {
@@ -58,7 +58,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// Number of elements of a collection.
+    /// Number of elements in a collection.
     #[must_use]
     pub fn elements(self) -> usize {
         match self {
@@ -71,7 +71,8 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The bytes that the value takes, without what the allocator adds. All its parts count, also those on disk.
+    /// The value's size in bytes, excluding allocator overhead. Includes all of its chunks, even those on
+    /// disk.
     #[must_use]
     pub fn memory(self) -> usize {
         let (inline, beside) = match self {
@@ -86,7 +87,7 @@ impl<'a> ValueRef<'a> {
         inline + beside + self.parted().map_or(0, |parted| parted.bytes())
     }
 
-    /// A copy.
+    /// Returns an owned copy.
     #[must_use]
     pub fn to_value(self) -> Value {
         match self {

@@ -33,12 +33,12 @@ impl Default for ZSet {
 }
 
 impl ZSet {
-    /// A large one without members.
+    /// Creates an empty sorted set with the large encoding.
     pub(super) fn seeded(seed: Seed) -> Self {
         Self(Form::Scored(Box::new(Large::Whole(Scored::seeded(seed)))))
     }
 
-    /// The seed of a large one that is not in parts.
+    /// The hash seed, if the sorted set uses the large encoding and is not chunked.
     pub(super) fn seed(&self) -> Option<Seed> {
         if let Form::Scored(scored) = &self.0 { scored.whole().map(Scored::seed) } else { None }
     }
@@ -56,7 +56,7 @@ impl ZSet {
         if let Form::Scored(large) = &mut self.0 { large.parted_mut() } else { None }
     }
 
-    /// The block of a small one.
+    /// The packed block, if the sorted set uses the small encoding.
     #[inline]
     pub(super) fn packed(&self) -> Option<&Packed> {
         if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
@@ -71,24 +71,24 @@ impl ZSet {
         }
     }
 
-    /// Whether it has no members.
+    /// Whether the sorted set has no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether it has outgrown one block.
+    /// Whether the sorted set uses the large encoding.
     pub(in crate::keyspace) fn is_large(&self) -> bool {
         matches!(self.0, Form::Scored(_))
     }
 
-    /// The order of members with their scores.
+    /// Compares two members by score, then by name.
     #[must_use]
     pub fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
         a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
     }
 
-    /// Loads these members into the processor's caches, all at the same time; with `in_order` also their neighbours.
+    /// Prefetches `members` in one batch, including their neighbours if `in_order` is set.
     pub(in crate::keyspace) fn warm<'a>(members: impl Iterator<Item = (&'a Self, &'a [u8])>, in_order: bool) {
         let large = members.filter_map(|(set, name)| match &set.0 {
             Form::Packed(_) => None,
@@ -106,13 +106,13 @@ impl ZSet {
         }
     }
 
-    /// Sets a member's score, which must not be NaN; returns the score that it had.
+    /// Sets a member's score, which must not be NaN. Returns the previous score.
     pub fn set(&mut self, member: &[u8], score: f64) -> Option<f64> {
         self.set_within(Limits::current(), member, score)
     }
 
     pub(super) fn set_within(&mut self, limits: Limits, member: &[u8], score: f64) -> Option<f64> {
-        debug_assert!(!score.is_nan(), "a score is a number");
+        debug_assert!(!score.is_nan(), "a score must not be NaN");
         // This turns -0 into 0.
         let score = score + 0.0;
         if let Form::Packed(packed) = &mut self.0 {
@@ -139,7 +139,7 @@ impl ZSet {
         scored.set(member, score)
     }
 
-    /// Removes a member; returns the score that it had.
+    /// Removes a member and returns its score.
     pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
         match &mut self.0 {
             Form::Packed(packed) => {
@@ -152,7 +152,7 @@ impl ZSet {
         }
     }
 
-    /// Removes the members of a range of positions. Returns how many.
+    /// Removes the members in a rank range and returns the number removed.
     pub(crate) fn remove_range(&mut self, range: Range<usize>) -> usize {
         let before = self.len();
         if let Some(parted) = self.parted_mut() {
@@ -164,13 +164,13 @@ impl ZSet {
         before - self.len()
     }
 
-    /// How many members come before `member`, lowest score first.
+    /// Returns the zero-based rank of `member`, in ascending score order.
     #[must_use]
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         self.locate(member).map(|(rank, _)| rank)
     }
 
-    /// How many members come before `member`, lowest score first, and its score.
+    /// Returns the ascending rank and the score of `member`.
     #[must_use]
     pub fn locate(&self, member: &[u8]) -> Option<(usize, f64)> {
         match &self.0 {
@@ -179,8 +179,8 @@ impl ZSet {
         }
     }
 
-    /// How many members have a score that fulfils `before`, which must be true for the lowest scores, and false for all
-    /// others.
+    /// Counts the members whose score satisfies `before`, which must be true for the lowest scores and false
+    /// for the rest.
     pub fn rank_of_score(&self, before: impl Fn(f64) -> bool) -> usize {
         match &self.0 {
             Form::Packed(packed) => packed.pairs().take_while(|(_, score)| before(score.score())).count(),
@@ -188,8 +188,8 @@ impl ZSet {
         }
     }
 
-    /// Goes through a range of scores, lowest first. Shows each member for whose score `test` has a result, until `show`
-    /// returns false. The names of other members are not read.
+    /// Scans a score range in ascending order. Calls `show` for each member whose score passes `test`, until
+    /// `show` returns false. The names of other members are not read.
     pub fn search<'a, T>(
         &'a self,
         scores: Range<f64>,
@@ -205,7 +205,7 @@ impl ZSet {
         }
     }
 
-    /// Shows the members of a range of positions, with their scores; with `reverse` the highest first. This is faster than
+    /// Visits the members in a rank range with their scores, highest first if `reverse` is set. Faster than
     /// [`ZSet::range`].
     pub fn each(&self, range: Range<usize>, reverse: bool, mut show: impl FnMut(f64, &[u8])) {
         match &self.0 {
@@ -220,7 +220,8 @@ impl ZSet {
         }
     }
 
-    /// How many members fulfil `before`, which must be true for the first members in order, and false for all others.
+    /// Counts the members that satisfy `before`, which must be true for a prefix of the sorted members and
+    /// false for the rest.
     pub fn partition_point(&self, before: impl Fn(f64, &[u8]) -> bool) -> usize {
         match &self.0 {
             Form::Packed(packed) => {
@@ -230,7 +231,7 @@ impl ZSet {
         }
     }
 
-    /// The members of a range of positions, with their scores, lowest first.
+    /// Iterates over the members in a rank range with their scores, lowest first.
     pub fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = (f64, Text<'_>)> {
         match &self.0 {
             Form::Packed(packed) => {
@@ -246,13 +247,13 @@ impl ZSet {
         self.range(0..self.len())
     }
 
-    /// The member at a position, lowest first.
+    /// Returns the member with ascending rank `index`.
     #[must_use]
     pub fn nth(&self, index: usize) -> Option<(f64, Text<'_>)> {
         self.range(index..index.saturating_add(1)).next()
     }
 
-    /// The members at these positions below the length. A position may occur more than once.
+    /// Returns the members at `positions`, which must be in range and may contain duplicates.
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<(f64, Text<'_>)> {
         let is_small = matches!(self.0, Form::Packed(_));
@@ -263,7 +264,7 @@ impl ZSet {
         positions.iter().filter_map(|index| self.nth(*index)).collect()
     }
 
-    /// Shows about `count` members. Returns the next cursor, or 0 at the end.
+    /// Visits about `count` members. Returns the next cursor, or 0 at the end.
     pub fn scan(&self, cursor: u64, count: usize, mut show: impl FnMut(f64, &[u8])) -> u64 {
         match &self.0 {
             Form::Packed(_) => {
@@ -281,7 +282,7 @@ impl ZSet {
         }
     }
 
-    /// Begins to show the sorted set in parts.
+    /// Starts an incremental traversal of the sorted set.
     pub(super) fn set_tap(&mut self, tap: Tap) {
         if let Form::Scored(scored) = &mut self.0 {
             scored.set_tap(tap);
@@ -292,12 +293,12 @@ impl ZSet {
         if let Form::Scored(scored) = &self.0 { scored.tap(reader) } else { None }
     }
 
-    /// Shows a few more members. Returns whether any were left.
+    /// Emits a few more members to a reader. Returns whether any remained.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         if let Form::Scored(scored) = &mut self.0 { scored.show_more(reader) } else { false }
     }
 
-    /// About how many blocks of memory the sorted set has.
+    /// Approximate number of allocations that the sorted set owns.
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
             Form::Packed(_) => 1,
@@ -334,7 +335,7 @@ impl ZSet {
     }
 }
 
-/// Inserts a new pair at its place in the order.
+/// Inserts a new pair at its sorted position.
 fn insert(packed: &mut Packed, member: &[u8], score: f64) {
     let after = |name: &[u8], other: f64| ZSet::order((other, name), (score, member)).is_gt();
     let at = packed.offset_where(|name, other| after(&name.text(), other.score()));

@@ -1,26 +1,27 @@
-//! The bytes of a part: entries in the order of their keys, the same in memory and on disk.
+//! The byte format of a chunk: entries sorted by key, identical in memory and on disk.
 //!
-//! An entry is its order in eight bytes; the length of its name, the length of its value and its mark as LEB128; the name; the value.
+//! An entry consists of its 8-byte sort key (`order`), then the name length, value length and mark as LEB128,
+//! then the name and the value.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Entries that follow each other.
+/// A sequence of encoded entries.
 pub(super) type Block = Arc<Vec<u8>>;
 
-/// The place of an entry among the others: its order, then its name.
+/// The key by which entries are sorted: `order` first, then `name`.
 pub(super) type Key<'a> = (u64, &'a [u8]);
 
-/// An element of a collection. Each type says what it keeps where.
+/// An element of a collection. The meaning of the fields depends on the collection type.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::keyspace::value) struct Entry<'a> {
     pub order: u64,
     pub name: &'a [u8],
     pub mark: u64,
     pub value: &'a [u8],
-    /// It only hides the entry with its key in the record.
+    /// Whether this entry only masks the entry with the same key in the disk record.
     pub is_tombstone: bool,
 }
 
@@ -58,7 +59,7 @@ impl<'a> Entry<'a> {
         [self.name.len() as u64, (self.value.len() as u64) << 1 | u64::from(self.is_tombstone), self.mark]
     }
 
-    /// The bytes that it takes in a block.
+    /// The encoded size in bytes.
     pub(super) fn size(&self) -> usize {
         size_of::<u64>()
             + self.numbers().map(number_len).iter().sum::<usize>()
@@ -74,7 +75,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The entries of a block.
+/// An iterator over the entries of a block.
 #[derive(Clone, Debug)]
 pub(super) struct Entries<'a>(pub(super) &'a [u8]);
 
@@ -92,7 +93,8 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
-/// The entry with a key, if there is one, and the bytes that it has or would have.
+/// Returns the entry with `key` and its byte range. If there is no such entry, returns the empty range at its
+/// insertion point.
 pub(super) fn find<'a>(block: &'a [u8], key: Key<'_>) -> (Option<Entry<'a>>, Range<usize>) {
     let mut entries = Entries(block);
     loop {
@@ -105,7 +107,7 @@ pub(super) fn find<'a>(block: &'a [u8], key: Key<'_>) -> (Option<Entry<'a>>, Ran
     }
 }
 
-/// The bytes of the entries at these positions.
+/// Returns the byte range of the entries at `positions`.
 pub(super) fn span(block: &[u8], positions: Range<usize>) -> Range<usize> {
     let mut entries = Entries(block);
     let mut skip = |count: usize| {
@@ -115,7 +117,8 @@ pub(super) fn span(block: &[u8], positions: Range<usize>) -> Range<usize> {
     skip(positions.start)..skip(positions.len())
 }
 
-/// A block with an entry, or nothing, in the place of some bytes.
+/// Returns a copy of `block` in which the byte range `old` is replaced with `new`, or removed if `new` is
+/// `None`.
 pub(super) fn spliced(block: &[u8], old: Range<usize>, new: Option<Entry<'_>>) -> Vec<u8> {
     let mut out = Vec::with_capacity(block.len() - old.len() + new.map_or(0, |entry| entry.size()));
     out.extend_from_slice(block.get(..old.start).unwrap_or_default());
@@ -124,14 +127,15 @@ pub(super) fn spliced(block: &[u8], old: Range<usize>, new: Option<Entry<'_>>) -
     out
 }
 
-/// A block of these entries.
+/// Encodes `entries` into a block.
 pub(super) fn of<'a>(entries: impl Iterator<Item = Entry<'a>> + Clone) -> Vec<u8> {
     let mut out = Vec::with_capacity(entries.clone().map(|entry| entry.size()).sum());
     entries.for_each(|entry| entry.write(&mut out));
     out
 }
 
-/// All of a part: the entries of its record, and what has changed since that was written.
+/// The full contents of a chunk: the entries in its disk record, plus the changes made since the record was
+/// written.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     pub(super) stored: Option<Block>,
@@ -143,7 +147,7 @@ pub(super) fn bytes(block: &Option<Block>) -> &[u8] {
 }
 
 impl Content {
-    /// The present entries.
+    /// Iterates over the live entries, with the changes applied.
     pub(super) fn entries(&self) -> Merged<'_> {
         Merged {
             stored: Entries(bytes(&self.stored)).peekable(),
@@ -151,7 +155,7 @@ impl Content {
         }
     }
 
-    /// The present entry with a key.
+    /// Returns the live entry with `key`.
     pub(super) fn find(&self, key: Key<'_>) -> Option<Entry<'_>> {
         let found = find(bytes(&self.changes), key).0.or_else(|| find(bytes(&self.stored), key).0);
         found.filter(|entry| !entry.is_tombstone)

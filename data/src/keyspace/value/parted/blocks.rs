@@ -1,4 +1,4 @@
-//! The older blocks of a stream in parts. Each is one entry, whose key is the block's ID.
+//! Chunked storage for the older blocks of a stream. Each block is one entry, keyed by the block's ID.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ fn id_of(entry: &Entry<'_>) -> StreamId {
 }
 
 impl Parted {
-    /// Replaces the block with an ID by another one, or by none. `old` is the present one.
+    /// Replaces the block at `id` with `new`, or removes it if `new` is `None`. `old` is the current block.
     pub(in crate::keyspace::value) fn put_node(
         &mut self,
         id: StreamId,
@@ -25,20 +25,20 @@ impl Parted {
         self.main.put(&self.reads.parts, (id.ms, &name), old, new);
     }
 
-    /// How many blocks have this ID or a lower one.
+    /// The number of blocks whose ID is at most `id`.
     pub(in crate::keyspace::value) fn nodes_until(&self, id: StreamId) -> usize {
         let name = id.seq.to_be_bytes();
         self.main.rank(&self.reads, &|key| key <= (id.ms, &name[..]))
     }
 
-    /// A copy of the block at a position. With `caches` its part stays in memory.
+    /// Returns a copy of the block at `index`. If `caches` is set, its chunk stays cached in memory.
     pub(in crate::keyspace::value) fn node(&self, index: usize, caches: bool) -> Option<(StreamId, Node)> {
         let spot = self.main.spot(To::Position(index))?;
         let content = self.reads.content(spot.leaf, caches)?;
         content.entries().nth(index - spot.start).map(|entry| (id_of(&entry), Node::stored(entry.value)))
     }
 
-    /// The blocks at some positions. They are held in memory, but their parts are not.
+    /// Iterates over the blocks in an index range. The blocks are pinned in memory, but their chunks are not.
     pub(in crate::keyspace::value) fn nodes(&self, range: Range<usize>) -> Nodes<'_> {
         Nodes { parted: self, range }
     }
@@ -53,12 +53,13 @@ pub(in crate::keyspace::value) struct Nodes<'a> {
 
 impl<'a> Nodes<'a> {
     fn take_next(&mut self, from_end: bool) -> Option<(StreamId, &'a Node)> {
-        /// The disk is asked for the block that comes so much later.
+        /// Readahead distance, in blocks.
         const AHEAD: usize = 16;
         let Self { parted, range } = self;
         let index = if from_end { range.next_back() } else { range.next() }?;
         let reads = parted.parts().blocking_reads();
-        // A probe ends at the first block, and holds nothing: no command may follow that would release it.
+        // A probe stops at the first block and pins nothing, because there may be no later command to release
+        // it.
         let Some((id, node)) = parted.node(index, false).filter(|_| !parted.reads.is_probing()) else {
             *range = 0..0;
             return None;

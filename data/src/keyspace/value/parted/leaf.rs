@@ -1,4 +1,4 @@
-//! One part, as its tree has it.
+//! A tree leaf, which represents one chunk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use kv_disk::Locator;
 use super::block::{self, Content, Entry, Key};
 use super::parts::{Parts, Slot};
 
-/// The most entries of a part. More would make its filter useless, and its search slow.
+/// Maximum number of entries per chunk. More would saturate its Bloom filter and slow down searches.
 pub(super) const ENTRIES: usize = 128;
 
-/// A Bloom filter of the orders in a part. It spares most reads for names that do not exist.
+/// A Bloom filter over the `order` values in a chunk. It avoids most disk reads for names that do not exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter(pub(crate) [u8; 32]);
 
 impl Filter {
-    /// The high bits of the orders in a part are alike, so the low ones choose.
+    /// Uses the low bits of `order`, because the high bits are similar within a chunk.
     fn bits(order: u64) -> [(usize, u8); 2] {
         [order as u8, (order >> 8) as u8].map(|bit| (usize::from(bit / 8), 1 << (bit % 8)))
     }
@@ -32,12 +32,12 @@ impl Filter {
     }
 }
 
-/// The owner of a slot of [`Parts`].
+/// A chunk's metadata. Owns one slot in [`Parts`].
 #[derive(Debug)]
 pub(super) struct Leaf {
     parts: Arc<Parts>,
     pub(super) slot: u32,
-    /// The number of its present entries, and their bytes.
+    /// The number of live entries, and their total size in bytes.
     pub(super) count: u32,
     pub(super) bytes: usize,
     pub(super) filter: Filter,
@@ -56,14 +56,15 @@ impl Drop for Leaf {
 }
 
 impl Leaf {
-    /// A part with these entries.
+    /// Creates a chunk from `entries`.
     pub(super) fn of(parts: &Arc<Parts>, entries: &[Entry<'_>]) -> Self {
         let (block, mut filter) = (block::of(entries.iter().copied()), Filter::default());
         entries.iter().for_each(|entry| filter.add(entry.order));
         Self::stored(parts, (entries.len() as u32, block.len(), filter), None, block)
     }
 
-    /// A part that may have a record, with a reference for it.
+    /// Creates a chunk with an optional disk record. The caller must already have taken a reference to the
+    /// record.
     pub(super) fn stored(
         parts: &Arc<Parts>,
         (count, bytes, filter): (u32, usize, Filter),
@@ -77,18 +78,19 @@ impl Leaf {
         self.count as usize
     }
 
-    /// Whether it must be split after it has got `more` entries with so many bytes.
+    /// Whether adding `more` entries with a total size of `bytes` would require a split.
     pub(super) fn overflows(&self, more: usize, bytes: usize) -> bool {
         self.len() + more > ENTRIES || (self.len() + more > 1 && self.bytes + bytes > self.parts.part_bytes())
     }
 
-    /// Whether its entries would fill at most one in `share` of a part, together with those of another one.
+    /// Whether this chunk and `other` together would fill at most 1/`share` of a chunk.
     pub(super) fn is_sparse(&self, other: Option<&Self>, share: usize) -> bool {
         let (count, bytes) = other.map_or((0, 0), |other| (other.len(), other.bytes));
         self.len() + count <= ENTRIES / share && self.bytes + bytes <= self.parts.part_bytes() / share
     }
 
-    /// Sets or removes the entry with a key, without a read. `old` is the size of the present one.
+    /// Sets or removes the entry with `key` without reading from disk. `old` is the size of the current
+    /// entry.
     pub(super) fn put(&mut self, key: Key<'_>, old: Option<usize>, new: Option<Entry<'_>>) {
         let tombstone = Entry { order: key.0, name: key.1, is_tombstone: true, ..Entry::default() };
         self.parts.edit(self.slot, |slot| {
@@ -104,8 +106,8 @@ impl Leaf {
         new.into_iter().for_each(|entry| self.filter.add(entry.order));
     }
 
-    /// Replaces the entries at some positions by one or none. `content` is the present one, of a part that never has had a
-    /// [`Leaf::put`].
+    /// Replaces the entries at `positions` with at most one entry. `content` is the chunk's current content.
+    /// [`Leaf::put`] must never have been called on this chunk.
     pub(super) fn splice(&mut self, content: &Content, positions: Range<usize>, new: Option<Entry<'_>>) {
         let old = block::bytes(if content.stored.is_some() { &content.stored } else { &content.changes });
         let span = if positions.start == self.len() {

@@ -1,15 +1,17 @@
-//! The form of a collection that may be larger than memory: its elements are in parts of some kilobytes, each in memory or on disk.
+//! The representation of collections that may be larger than memory. Elements are stored in chunks of a few
+//! kilobytes, each of which can be in memory or on disk. Identifiers call a chunk a *part*, and a chunked
+//! collection *parted*.
 //!
-//! | type | entries | in the order of | a second tree has the names by |
+//! | type | entry | main tree is sorted by | secondary tree is sorted by |
 //! |---|---|---|---|
-//! | hash | field, value | the hashes of the names | the times of the fields that expire |
-//! | set | member | the same | |
-//! | sorted set | member, score | the same | their scores |
-//! | list | element | the list | |
-//! | stream | block of entries | their IDs | |
+//! | hash | field, value | name hash | expiry time, for fields with a TTL |
+//! | set | member | name hash | |
+//! | sorted set | member, score | name hash | score |
+//! | list | element | list position | |
+//! | stream | block of entries | stream ID | |
 //!
-//! The trees stay in memory, and take a few percent of the elements. A copy shares them, and so costs nothing. Snapshots read a
-//! copy, and a change that fails is taken back.
+//! The trees stay in memory and take a few percent of the size of the elements. Clones share the trees, so
+//! cloning is cheap. Snapshots read from a clone, and a failed change is rolled back.
 
 mod block;
 mod blocks;
@@ -43,7 +45,7 @@ use super::part::{Account, Element, Reader, Tap, Tapped};
 use super::stream::Node;
 use crate::keyspace::compaction::{Mover, Progress, Within};
 
-/// The type of a collection in parts. Files have these numbers.
+/// The type of a chunked collection. The discriminants are stored in files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
     List = 1,
@@ -53,29 +55,31 @@ pub(crate) enum Type {
     Stream = 5,
 }
 
-/// A collection in parts.
+/// A chunked collection.
 #[derive(Debug)]
 pub(crate) struct Parted {
     of: Type,
     main: Tree,
-    /// The names of the entries that have a mark, with the mark as their order.
+    /// The secondary tree: the names of the entries that have a mark (an expiry time or score), sorted by
+    /// that mark.
     marked: Tree,
-    /// The lowest mark of a hash, or 0.
+    /// The earliest field expiry time of a hash, or 0.
     first_expiry: u64,
     reads: Reads,
-    /// The blocks of a stream that were lent.
+    /// Stream blocks that readers have borrowed.
     nodes: Held<Node>,
-    /// Set during a change that can be taken back.
+    /// Set during a change that can be rolled back.
     undo: Option<Box<Undo>>,
     shown: Tapped<PartsShown>,
 }
 
 #[derive(Debug)]
 struct Undo {
-    /// [`Parts::failures`] at the beginning.
+    /// The value of [`Parts::failures`] when the change started.
     failures: u64,
     first_expiry: u64,
-    /// The trees as they were, or else the steps since. To copy the way to a name would take longer than its change.
+    /// Either a copy of the original trees or an undo log. For a single name, copying the tree path would
+    /// cost more than the change itself.
     trees: Option<(Tree, Tree)>,
     steps: Vec<named::Step>,
 }
@@ -92,7 +96,7 @@ impl Clone for Parted {
     }
 }
 
-/// For collections in parts, which are shown from a copy.
+/// Traversal state for chunked collections, which are read from a copy.
 #[derive(Debug)]
 struct PartsShown {
     tap: Tap,
@@ -105,7 +109,7 @@ impl Account for PartsShown {
     }
 }
 
-/// Elements of a collection in parts as they were at one moment. They are read bit by bit.
+/// A point-in-time view of elements of a chunked collection, read incrementally.
 #[derive(Debug)]
 pub(crate) struct Excerpt {
     of: Type,
@@ -116,7 +120,7 @@ pub(crate) struct Excerpt {
 }
 
 impl Excerpt {
-    /// Shows the elements of the next part. Returns whether there was one.
+    /// Emits the elements of the next chunk. Returns false if none remains.
     pub(crate) fn step(&mut self, mut show: impl FnMut(Element<'_>)) -> Result<bool, ReadError> {
         let Some((leaf, within, caches)) = self.walk.next_leaf(&self.tree, &self.parts) else {
             return Ok(false);
@@ -130,12 +134,12 @@ impl Excerpt {
 }
 
 impl Drop for Excerpt {
-    /// It may be all that is left of a large collection, which takes long to free.
+    /// The excerpt may hold the last reference to a large collection, which is slow to free.
     fn drop(&mut self) {
         const LARGE: usize = 16 << 20;
         if self.tree.bytes() > LARGE && !self.tree.is_shared() {
             let tree = std::mem::take(&mut self.tree);
-            // If the thread cannot be started, it is freed here.
+            // If the thread cannot be spawned, the tree is freed here.
             let _ = std::thread::Builder::new().name("kv-lazy-free".into()).spawn(move || drop(tree));
         }
     }
@@ -164,7 +168,7 @@ impl Parted {
         self.main.len()
     }
 
-    /// The bytes of all parts, wherever they are.
+    /// Total size of all chunks in bytes, whether in memory or on disk.
     pub(crate) fn bytes(&self) -> usize {
         self.main.bytes() + self.marked.bytes()
     }
@@ -173,12 +177,12 @@ impl Parted {
         &self.reads.parts
     }
 
-    /// The number by which [`Parts::failure_since`] names it.
+    /// The ID that identifies this collection in [`Parts::failure_since`].
     pub(in crate::keyspace) fn id(&self) -> usize {
         self.reads.id()
     }
 
-    /// Whether it holds parts in memory that readers have borrowed from.
+    /// Whether any chunk data is pinned in memory because readers have borrowed it.
     pub(in crate::keyspace) fn holds_parts(&self) -> bool {
         self.reads.holds_any() || !self.nodes.is_empty()
     }
@@ -189,12 +193,13 @@ impl Parted {
         self.forget_readers();
     }
 
-    /// Runs `read` without the disk, and returns the slots and records of the parts that it has lacked.
+    /// Runs `read` without disk access, and returns the slots and records of the chunks that were not in
+    /// memory.
     pub(in crate::keyspace) fn probe(&self, read: impl FnOnce()) -> Vec<(u32, Locator)> {
         self.reads.probe(read)
     }
 
-    /// Whether a read has failed since the present change began.
+    /// Whether a read has failed since the current change started.
     pub(super) fn has_failed(&self) -> bool {
         self.undo.as_ref().is_some_and(|undo| undo.failures != self.parts().failures())
     }
@@ -207,7 +212,7 @@ impl Parted {
         self.undo = Some(Box::new(Undo { failures, first_expiry, trees, steps: Vec::new() }));
     }
 
-    /// Takes the change back if a read has failed. Returns whether it stands.
+    /// Ends the change, rolling it back if a read has failed. Returns whether the change was kept.
     pub(super) fn end_change(&mut self) -> bool {
         self.release();
         let has_failed = self.has_failed();
@@ -221,7 +226,7 @@ impl Parted {
         !has_failed
     }
 
-    /// The elements at some positions. Those of a sorted set are in the order of their scores.
+    /// Returns a view of the elements in an index range. Sorted sets are in score order.
     pub(crate) fn excerpt(&self, range: Range<usize>, reverse: bool) -> Excerpt {
         self.excerpt_of(self.of == Type::ZSet, Walk::new(range, reverse))
     }
@@ -231,7 +236,7 @@ impl Parted {
         Excerpt { of: self.of, tree: tree.clone(), is_marked, walk, parts: Arc::clone(self.parts()) }
     }
 
-    /// Shows all elements, and holds none.
+    /// Visits all elements without pinning them in memory.
     pub(crate) fn each(&self, mut show: impl FnMut(Element<'_>)) {
         self.main.each(&self.reads, 0..self.len(), false, |entry| {
             show(element(self.of, false, entry));
@@ -239,12 +244,13 @@ impl Parted {
         });
     }
 
-    /// All elements. Names come in the order of their hashes, which a receiver with parts takes fastest.
+    /// Returns a view of all elements. Names are in hash order, which is the fastest insertion order for a
+    /// receiver that also uses chunks.
     pub(crate) fn all(&self) -> Excerpt {
         self.excerpt_of(false, Walk::new(0..self.len(), false))
     }
 
-    /// The bytes up to which a reply is made at once: `usual`, or one part in tests.
+    /// The maximum size of a reply that is built in one step: `usual`, or the chunk size in tests.
     pub(crate) fn short_reply(&self, usual: usize) -> usize {
         if self.parts().is_all_cold() { self.parts().part_bytes() } else { usual }
     }
@@ -258,12 +264,12 @@ impl Parted {
         self.shown.tap(reader)
     }
 
-    /// Whether it has a tap.
+    /// Whether a tap is attached.
     pub(super) fn is_shown(&self) -> bool {
         self.shown.is_set()
     }
 
-    /// Shows the next part. Returns whether there was one.
+    /// Emits the next chunk to a reader. Returns false if none remains.
     pub(super) fn show_more(&mut self, reader: Reader) -> bool {
         let Some(PartsShown { tap, copy }) = self.shown.get(reader) else { return false };
         let shown = copy.step(|element| tap.show(std::iter::once(element)));
@@ -272,12 +278,12 @@ impl Parted {
         more
     }
 
-    /// Drops the copies for readers that have ended. They keep records alive.
+    /// Drops the copies held for finished readers, because they keep disk records alive.
     fn forget_readers(&mut self) {
         self.shown.all().for_each(drop);
     }
 
-    /// Continues to compact the blocks of the main tree (part 0) and of the other one (1).
+    /// Resumes defragmenting the chunks of the main tree (`at.part` is 0) and then of the secondary tree (1).
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         self.forget_readers();
         while let Some(tree) = [&self.main, &self.marked].get(at.part) {

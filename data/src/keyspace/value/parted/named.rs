@@ -1,4 +1,5 @@
-//! Hashes, sets and sorted sets in parts. The mark of a name is the time at which it expires, or its score.
+//! Chunked hashes, sets and sorted sets. The *mark* of a name is its expiry time in a hash, or its score in a
+//! sorted set.
 
 use std::ops::Range;
 
@@ -6,17 +7,18 @@ use super::block::{self, Content, Entry};
 use super::tree::To;
 use super::{Parted, Type};
 
-/// The bits of the order of a name. A cursor has one more, and still fits the numbers of JavaScript.
+/// Width of a name's sort key in bits. A cursor needs one more bit and still fits in a JavaScript number.
 const ORDER_BITS: u32 = 48;
-/// Tells the cursors of a scan from those that the collection has given out before it was in parts.
+/// Distinguishes chunked scan cursors from cursors issued before the collection was split into chunks.
 const OWN_CURSOR: u64 = 1 << ORDER_BITS;
 
-/// The same on all nodes, so that what one sends comes in order for another. Names that collide are only next to each other.
+/// Hashes a name to its sort key. The hash is the same on all nodes, so elements sent by one node arrive
+/// sorted at another. Colliding names simply end up adjacent.
 fn order_of(name: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name) >> (u64::BITS - ORDER_BITS)
 }
 
-/// A mark that is ordered as the score is. Only a NaN would have the mark 0.
+/// Converts a score to an order-preserving mark. Only a NaN would map to 0.
 pub(super) fn mark_of(score: f64) -> u64 {
     let bits = score.to_bits();
     if score.is_sign_negative() { !bits } else { bits | 1 << 63 }
@@ -30,23 +32,23 @@ fn entry<'a>(name: &'a [u8], mark: u64, value: &'a [u8]) -> Entry<'a> {
     Entry { order: order_of(name), name, mark, value, is_tombstone: false }
 }
 
-/// What the second tree has for an entry.
+/// Returns the secondary tree entry for a main tree entry.
 fn by_mark(entry: Entry<'_>) -> Option<Entry<'_>> {
     (entry.mark != 0).then_some(Entry { order: entry.mark, name: entry.name, ..Entry::default() })
 }
 
-/// The change of one name.
+/// An undo log entry for a change to one name.
 #[derive(Debug)]
 pub(super) struct Step {
     name: Box<[u8]>,
-    /// The mark and the value that it had.
+    /// The previous mark and value.
     old: Option<(u64, Box<[u8]>)>,
-    /// The mark and the size that it has got.
+    /// The new mark and entry size.
     new: Option<(u64, usize)>,
 }
 
 impl Parted {
-    /// Fills an empty one with names, marks and values.
+    /// Fills an empty collection with names, marks and values.
     pub(super) fn fill<'a>(&mut self, elements: impl Iterator<Item = (&'a [u8], u64, &'a [u8])>) {
         let mut entries: Vec<_> = elements.map(|(name, mark, value)| entry(name, mark, value)).collect();
         entries.sort_unstable_by_key(Entry::key);
@@ -57,7 +59,7 @@ impl Parted {
         self.first_expiry = entries.first().filter(|_| self.of == Type::Hash).map_or(0, |first| first.mark);
     }
 
-    /// As much of a part as tells of a name. `None` if that cannot be read.
+    /// Returns enough of a chunk's content to look up `key`, or `None` if the chunk cannot be read.
     fn content_for(&self, key: block::Key<'_>) -> Option<Content> {
         let spot = self.main.spot(To::Key(key)).filter(|spot| spot.leaf.filter.may_have(key.0));
         let Some(spot) = spot else { return Some(Content::default()) };
@@ -68,7 +70,7 @@ impl Parted {
         }
     }
 
-    /// The mark of a name that exists.
+    /// Returns the mark of `name`, if it exists.
     pub(in crate::keyspace::value) fn mark(&self, name: &[u8]) -> Option<u64> {
         let key = (order_of(name), name);
         self.content_for(key)?.find(key).map(|entry| entry.mark)
@@ -81,18 +83,19 @@ impl Parted {
         held.map(|entry| (entry.value, entry.mark))
     }
 
-    /// How many names come before this one in [`Parted::names`].
+    /// The index of `name` in [`Parted::names`].
     pub(in crate::keyspace::value) fn position(&self, name: &[u8]) -> usize {
         let own = (order_of(name), name);
         self.main.rank(&self.reads, &|key| key <= own).saturating_sub(1)
     }
 
-    /// Reads the part that tells whether a name exists.
+    /// Loads the chunk needed to look up `name`.
     pub(crate) fn touch(&self, name: &[u8]) {
         self.content_for((order_of(name), name));
     }
 
-    /// Reads the parts that are needed to set a name, with a value of `len` bytes or a score: also those that would be split.
+    /// Loads the chunks needed to set `name` to a value of `len` bytes or to a score, including any chunks
+    /// that would be split.
     pub(crate) fn touch_to_set(&self, name: &[u8], len: usize, score: Option<f64>) {
         self.touch(name);
         let bytes = entry(name, score.map_or(0, mark_of), &[]).size() + len;
@@ -105,14 +108,14 @@ impl Parted {
         }
     }
 
-    /// Reads the parts with the first `count` names of a scan.
+    /// Loads the chunks that hold the first `count` names of a scan.
     pub(crate) fn touch_to_scan(&self, cursor: u64, count: usize) {
         let from = cursor.saturating_sub(OWN_CURSOR);
         let start = self.main.rank(&self.reads, &|(order, _)| order < from);
         self.main.each(&self.reads, start..start + count, false, |_| true);
     }
 
-    /// Gives a name a mark and a value, or removes it. Returns the mark that it had.
+    /// Sets the mark and value of `name`, or removes it if `new` is `None`. Returns the previous mark.
     pub(in crate::keyspace::value) fn set(&mut self, name: &[u8], new: Option<(u64, &[u8])>) -> Option<u64> {
         let key = (order_of(name), name);
         let content = self.content_for(key)?;
@@ -134,7 +137,7 @@ impl Parted {
         old_mark
     }
 
-    /// Changes both trees. `old` is the mark and the size of the present entry.
+    /// Updates both trees. `old` is the mark and size of the current entry.
     fn write(&mut self, key: block::Key<'_>, old: Option<(u64, usize)>, new: Option<Entry<'_>>) {
         let parts = &self.reads.parts;
         self.main.put(parts, key, old.map(|(_, size)| size), new);
@@ -164,12 +167,12 @@ impl Parted {
         }
     }
 
-    /// When the first field of a hash expires; 0 if none does.
+    /// The earliest field expiry time of a hash, or 0 if no field has a TTL.
     pub(in crate::keyspace::value) fn first_expiry(&self) -> u64 {
         self.first_expiry
     }
 
-    /// The names at some positions, with their values and marks, in no particular order.
+    /// Iterates over the names in an index range with their values and marks, in no particular order.
     pub(in crate::keyspace::value) fn names(
         &self,
         range: Range<usize>,
@@ -177,13 +180,13 @@ impl Parted {
         self.main.range(&self.reads, range).map(|entry| (entry.name, entry.value, entry.mark))
     }
 
-    /// The fields of a hash that expire, each after its time, the earliest first.
+    /// Iterates over the hash fields with a TTL as (expiry time, field) pairs, earliest first.
     pub(in crate::keyspace::value) fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.marked.range(&self.reads, 0..self.marked.len()).map(|entry| entry.key())
     }
 
-    /// Shows at least `count` names with their values and marks. Returns the next cursor, or 0 at the end. A name that exists
-    /// during the whole scan is shown.
+    /// Visits at least `count` names with their values and marks. Returns the next cursor, or 0 at the end. A
+    /// name that exists for the whole scan is always visited.
     pub(in crate::keyspace::value) fn scan(
         &self,
         cursor: u64,
@@ -210,12 +213,12 @@ impl Parted {
         self.mark(name).map(score_of)
     }
 
-    /// Sets the score of a member, or removes it. Returns the score that it had.
+    /// Sets a member's score, or removes the member if `score` is `None`. Returns the previous score.
     pub(in crate::keyspace::value) fn set_score(&mut self, name: &[u8], score: Option<f64>) -> Option<f64> {
         self.set(name, score.map(|score| (mark_of(score), &[][..]))).map(score_of)
     }
 
-    /// Removes the members of a range of positions, with memory for a few of them only.
+    /// Removes the members in a rank range, in small batches to bound memory usage.
     pub(in crate::keyspace::value) fn remove_scored(&mut self, mut range: Range<usize>) {
         const FEW: usize = 64;
         if let Some(undo) = self.undo.as_mut().filter(|undo| range.len() > FEW && undo.steps.is_empty()) {
@@ -225,7 +228,7 @@ impl Parted {
             let (mut some, len) = (Vec::<Box<[u8]>>::new(), range.len().min(FEW));
             self.each_scored(range.start..range.start + len, false, |_, name| some.push(name.into()));
             if some.iter().filter(|name| self.set(name, None).is_some()).count() < len {
-                return; // a part cannot be read
+                return; // a chunk is unreadable
             }
             range.end -= len;
         }
@@ -241,19 +244,20 @@ impl Parted {
         self.scan(cursor, count, |name, _, mark| show(score_of(mark), name))
     }
 
-    /// How many members fulfil `before`, which must be true for the first members in order, and false for all others.
+    /// Counts the members that satisfy `before`, which must be true for a prefix of the sorted members and
+    /// false for the rest.
     pub(in crate::keyspace::value) fn rank(&self, before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.marked.rank(&self.reads, &|(mark, name)| before(score_of(mark), name))
     }
 
-    /// How many members come before this one, and its score.
+    /// Returns a member's rank and score.
     pub(in crate::keyspace::value) fn locate(&self, name: &[u8]) -> Option<(usize, f64)> {
         let mark = self.mark(name)?;
         let through = self.marked.rank(&self.reads, &|key| key <= (mark, name));
         Some((through.saturating_sub(1), score_of(mark)))
     }
 
-    /// The members of a range of positions, with their scores, lowest first.
+    /// Iterates over the members in a rank range with their scores, lowest first.
     pub(in crate::keyspace::value) fn scored(
         &self,
         range: Range<usize>,
@@ -261,7 +265,7 @@ impl Parted {
         self.marked.range(&self.reads, range).map(|entry| (score_of(entry.order), entry.name))
     }
 
-    /// Shows the members of a range of positions, and holds none.
+    /// Visits the members in a rank range without pinning them in memory.
     pub(in crate::keyspace::value) fn each_scored(
         &self,
         range: Range<usize>,

@@ -1,7 +1,9 @@
-//! Where the parts of all collections are: in memory, on disk, or both.
+//! The chunk table, which tracks whether each chunk of every collection is in memory, on disk, or both.
 //!
-//! A part has a slot here. Its content is a record and the changes since that was written, so a change needs no read and no write.
-//! Nothing in this module alters a content. Therefore it works without the collections, also for their copies.
+//! Each chunk occupies a *slot* in this table (unrelated to hash slots). A chunk consists of a disk record
+//! plus the changes made since the record was written, so a change needs no disk I/O. This module never
+//! alters a chunk's logical content, so it works independently of the collections and also serves their
+//! copies.
 
 mod spilling;
 
@@ -16,19 +18,20 @@ use kv_disk::{Locator, ReadError, Store};
 use super::block::{self, Block, Content};
 use crate::keyspace::compaction::Mover;
 
-/// A part with more bytes is split, and the same in tests with `kv-tiering-all-cold`.
+/// A chunk larger than this is split. The smaller limit applies in tests with `kv-tiering-all-cold`.
 const PART_BYTES: usize = 8 * 1024;
 const PART_BYTES_IN_TESTS: usize = 128;
-/// The memory of a part in its tree, and that of a block beside its bytes.
+/// Memory overhead per chunk in its tree, and per block.
 const IN_TREE: usize = 132;
 const BESIDE_BLOCK: usize = 48;
-/// How many slots are visited in a step.
+/// Number of slots visited per step.
 const STEP: usize = 16 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slot {
     pub(super) record: Option<Locator>,
-    /// It has the record's bytes only while they are cached. Without a record, the changes are all entries.
+    /// Holds the record's bytes only while they are cached. If there is no record, the changes contain all
+    /// entries.
     pub(super) content: Content,
     is_used: bool,
 }
@@ -39,7 +42,7 @@ impl Slot {
         Self { record, content: Content { stored: None, changes }, is_used: record.is_none() }
     }
 
-    /// The record, if it would have to be read.
+    /// Returns the disk record if it is not cached.
     pub(super) fn missing(&self) -> Option<Locator> {
         self.record.filter(|_| self.content.stored.is_none())
     }
@@ -58,9 +61,9 @@ impl Slot {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
-    /// The bytes of records in memory.
+    /// Size of the cached records in bytes.
     pub cached: usize,
-    /// The bytes that are only in memory, and the number of parts that have any.
+    /// Size of the unflushed changes in bytes, and the number of chunks that have any.
     pub changes: usize,
     changed: usize,
     pub records: usize,
@@ -75,7 +78,7 @@ struct Slots {
 }
 
 impl Slots {
-    /// Changes a slot. A record that it gets must have a reference for it.
+    /// Modifies a slot. If the slot gets a new record, the caller must already have taken a reference for it.
     fn change<R>(&mut self, store: &Store, index: usize, change: impl FnOnce(&mut Slot) -> R) -> Option<R> {
         let slot = self.all.get_mut(index)?;
         let (before, record) = (slot.totals(), slot.record);
@@ -100,33 +103,33 @@ impl Slots {
     }
 }
 
-/// The parts of all collections that use one log of values.
+/// The chunk table for all collections that share one value log.
 #[derive(Debug)]
 pub struct Parts {
     store: Arc<Store>,
     slots: Mutex<Slots>,
     memory: AtomicUsize,
-    /// The memory that the data may take; `usize::MAX` if nothing should go to the disk.
+    /// The memory budget for the data, or `usize::MAX` if spilling is disabled.
     budget: AtomicUsize,
     is_all_cold: AtomicBool,
-    /// The bytes that were read or changed since the owner could last make room.
+    /// Bytes read or changed since the owner last had a chance to free memory.
     grown: AtomicUsize,
     reads: AtomicU64,
 }
 
 thread_local! {
-    /// How many reads have failed, and the last one with a number for its collection. A thread that loads a snapshot must not hear
-    /// of those of clients, nor they of its.
+    /// The number of failed reads, and the last error with its collection's ID. These are thread-local so
+    /// that a snapshot loader and client commands do not see each other's failures.
     static FAILURES: Cell<u64> = const { Cell::new(0) };
     static FAILURE: RefCell<Option<(ReadError, usize)>> = const { RefCell::new(None) };
 }
 
-// Values are unwind safe. Only the function by which the store notifies its owner is not known to be.
+// Values are unwind safe. Only the store's notification callback prevents the compiler from inferring this.
 impl UnwindSafe for Parts {}
 impl RefUnwindSafe for Parts {}
 
 impl Parts {
-    /// No parts yet.
+    /// Creates an empty chunk table.
     #[must_use]
     pub fn new(store: Arc<Store>) -> Arc<Self> {
         Arc::new(Self {
@@ -140,7 +143,7 @@ impl Parts {
         })
     }
 
-    /// With `is_on`, for tests: every collection with a large encoding is kept in parts, and these are tiny.
+    /// Enables or disables a test mode that splits every collection with a large encoding into tiny chunks.
     pub fn set_all_cold(&self, is_on: bool) {
         self.is_all_cold.store(is_on, Relaxed);
     }
@@ -173,7 +176,7 @@ impl Parts {
         result
     }
 
-    /// The bytes that all parts take in memory, with the trees that lead to them.
+    /// Memory used by all chunks and their trees, in bytes.
     pub(in crate::keyspace) fn memory(&self) -> usize {
         self.memory.load(Relaxed)
     }
@@ -182,7 +185,7 @@ impl Parts {
         self.lock().totals
     }
 
-    /// Gives a new part a slot. Its record must have a reference for it.
+    /// Allocates a slot for a new chunk. The caller must already have taken a reference to its record.
     pub(super) fn add(&self, slot: Slot) -> u32 {
         self.grown.fetch_add(slot.totals().changes, Relaxed);
         self.with(|slots| {
@@ -195,7 +198,7 @@ impl Parts {
         })
     }
 
-    /// Gives the content of a slot a second one.
+    /// Duplicates a slot and returns the index of the copy.
     pub(super) fn copy(&self, index: u32) -> u32 {
         let slot = self.lock().all.get(index as usize).cloned().inspect(|slot| {
             slot.record.into_iter().for_each(|record| _ = self.store.retain(record));
@@ -213,7 +216,8 @@ impl Parts {
         });
     }
 
-    /// What a slot has now. With `uses` it stays in memory for longer.
+    /// Returns the current state of a slot. If `uses` is set, marks the slot as recently used so that it
+    /// stays in memory longer.
     pub(super) fn get(&self, index: u32, uses: bool) -> Slot {
         let found = self.lock().all.get_mut(index as usize).map(|slot| {
             slot.is_used |= uses;
@@ -222,12 +226,13 @@ impl Parts {
         found.unwrap_or_default()
     }
 
-    /// Gives a slot all its entries anew.
+    /// Replaces all entries of a slot.
     pub(super) fn replace(&self, index: u32, entries: Vec<u8>) {
         self.edit(index, |slot| *slot = Slot::new(None, entries));
     }
 
-    /// Changes the content of a slot. Another thread may spill it at any other time.
+    /// Modifies a slot's content under the lock. Outside this call, another thread may spill the slot at any
+    /// time.
     pub(super) fn edit(&self, index: u32, edit: impl FnOnce(&mut Slot)) {
         let change = |slot: &mut Slot| {
             let before = slot.totals().changes;
@@ -237,7 +242,8 @@ impl Parts {
         self.with(|slots| slots.change(&self.store, index as usize, change));
     }
 
-    /// The content of a slot, for which it may wait for the disk. With `caches` that stays in memory.
+    /// Returns a slot's content, blocking on the disk if necessary. If `caches` is set, the record stays
+    /// cached in memory.
     pub(super) fn read(&self, index: u32, caches: bool) -> Result<Content, ReadError> {
         let mut slot = self.get(index, caches);
         let Some(record) = slot.missing() else { return Ok(slot.content) };
@@ -256,12 +262,12 @@ impl Parts {
         Ok(slot.content)
     }
 
-    /// Tells the disk that a slot will be read soon.
+    /// Starts readahead for a slot's record.
     pub(super) fn will_read(&self, index: u32) {
         self.get(index, false).missing().into_iter().for_each(|record| self.store.will_read(record));
     }
 
-    /// Keeps a record that was read, unless its slot has another one by now.
+    /// Caches a record that was read, unless the slot has been given another record in the meantime.
     pub(in crate::keyspace) fn cache(&self, index: u32, record: Locator, stored: Block) {
         let change = |slot: &mut Slot| {
             if slot.record == Some(record) {
@@ -271,12 +277,12 @@ impl Parts {
         self.with(|slots| slots.change(&self.store, index as usize, change));
     }
 
-    /// How many records [`Parts::read`] has waited for.
+    /// The number of blocking disk reads made by [`Parts::read`].
     pub fn blocking_reads(&self) -> u64 {
         self.reads.load(Relaxed)
     }
 
-    /// A count of this thread's reads for which a collection has lacked elements.
+    /// The number of failed reads on this thread that left a collection with missing elements.
     pub(crate) fn failures(&self) -> u64 {
         FAILURES.get()
     }
@@ -291,13 +297,14 @@ impl Parts {
         (self.failures() != before).then(|| FAILURE.with_borrow(Clone::clone))?
     }
 
-    /// Says that the owner has had the chance to make room for all that came into memory so far.
+    /// Resets the growth counter after the owner has had a chance to free memory.
     pub(in crate::keyspace) fn forget_growth(&self) {
         self.grown.store(0, Relaxed);
     }
 
-    /// Shows the next slots from `hand` on that have a record, which `change` may replace by one with a reference. Returns whether
-    /// the pass has ended; it then begins again.
+    /// Visits the next batch of slots that have a record, starting at `hand`. `change` may replace the record
+    /// with another for which it has taken a reference. Returns whether the pass is complete, in which case
+    /// `hand` is reset.
     fn pass(&self, hand: &mut usize, mut change: impl FnMut(u32, &mut Slot) -> bool) -> bool {
         self.with(|slots| {
             let end = slots.all.len().min(*hand + STEP);
@@ -316,7 +323,8 @@ impl Parts {
         })
     }
 
-    /// A step of a pass over all records. `replace` may return a copy of one. Returns whether the pass has ended.
+    /// Performs one step of a pass over all records. `replace` may return a copy to use instead of a record.
+    /// Returns whether the pass is complete.
     pub(in crate::keyspace) fn relocate(
         &self,
         hand: &mut usize,
@@ -329,10 +337,11 @@ impl Parts {
         })
     }
 
-    /// Works towards parts without records: those in memory give theirs up. Returns up to `most` others, which should be read.
+    /// Performs one step of moving chunks off the disk. Releases the records of resident chunks, and returns
+    /// up to `most` others for the caller to read.
     pub(in crate::keyspace) fn leave_disk(&self, most: usize) -> Vec<(u32, Locator)> {
         let (mut missing, mut seen) = (Vec::new(), 0);
-        // The hand stays at the first part that is missing, so it comes by again when that has been read.
+        // Leave the hand at the first missing chunk, so that the chunk is revisited once it has been read.
         let mut hand = self.lock().hand.at;
         self.pass(&mut hand, |index, slot| {
             match slot.missing() {
@@ -346,7 +355,7 @@ impl Parts {
         missing
     }
 
-    /// Compacts the blocks of a slot.
+    /// Defragments the blocks of a slot.
     pub(super) fn compact(&self, index: u32, mover: &mut Mover<'_>) {
         if let Some(Slot { content, .. }) = self.lock().all.get_mut(index as usize) {
             for block in content.stored.iter_mut().chain(&mut content.changes) {

@@ -1,8 +1,8 @@
-//! The way of a collection to the contents of its parts.
+//! Gives a collection read access to its chunks.
 //!
-//! Readers borrow elements from a collection, so what was lent is held until the collection is
-//! [released](Reads::release). A part that cannot be read has no entries for them. [`Parts::failures`] counts that, and whoever
-//! began the reading must discard its result.
+//! Readers borrow elements from a collection, so borrowed data is pinned until the collection is
+//! [released](Reads::release). An unreadable chunk appears empty to readers. The failure is counted in
+//! [`Parts::failures`], and the caller that started the read must discard its result.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -13,14 +13,14 @@ use super::block::{self, Content, Entries, Entry};
 use super::leaf::Leaf;
 use super::parts::Parts;
 
-/// Items that stay in their places while others are added.
+/// An append-only arena whose items have stable addresses.
 #[derive(Debug)]
 pub(super) struct Held<T> {
     len: AtomicUsize,
     first: OnceLock<Box<Chunk<T>>>,
 }
 
-/// Each has twice the places of the one before.
+/// An arena segment. Each has twice the capacity of the previous one.
 #[derive(Debug)]
 struct Chunk<T> {
     places: Box<[OnceLock<T>]>,
@@ -65,7 +65,7 @@ impl Reads {
         Self { parts: Arc::clone(parts), held, is_probing, missing }
     }
 
-    /// The number by which [`Parts::failure_since`] names this collection.
+    /// The ID that identifies this collection in [`Parts::failure_since`].
     pub(super) fn id(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }
@@ -78,7 +78,8 @@ impl Reads {
         self.is_probing.load(Ordering::Relaxed)
     }
 
-    /// The content of a part; `None` if it cannot be read. With `caches` it stays in memory.
+    /// Returns a chunk's content, or `None` if it cannot be read. If `caches` is set, it stays cached in
+    /// memory.
     pub(super) fn content(&self, leaf: &Leaf, caches: bool) -> Option<Content> {
         if self.is_probing() {
             let slot = self.parts.get(leaf.slot, true);
@@ -89,7 +90,7 @@ impl Reads {
         self.parts.read(leaf.slot, caches).map_err(|error| self.parts.note_failure(error, self.id())).ok()
     }
 
-    /// Copies of entries, to be borrowed from.
+    /// Copies `entries` into pinned storage, so that callers can borrow them.
     pub(super) fn hold<'a>(&self, entries: impl Iterator<Item = Entry<'a>> + Clone) -> Entries<'_> {
         Entries(self.held.add(block::of(entries)))
     }
@@ -102,7 +103,8 @@ impl Reads {
         self.held = Held::default();
     }
 
-    /// Runs `read` without the disk, and returns the slots and records of the parts that it has lacked.
+    /// Runs `read` without disk access, and returns the slots and records of the chunks that were not in
+    /// memory.
     pub(super) fn probe(&self, read: impl FnOnce()) -> Vec<(u32, Locator)> {
         self.is_probing.store(true, Ordering::Relaxed);
         read();

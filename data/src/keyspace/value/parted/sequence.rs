@@ -1,4 +1,4 @@
-//! Lists in parts. Their entries have no keys, so a part is read before it changes.
+//! Chunked lists. List entries have no keys, so a chunk must be read before it can be modified.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use super::leaf::Leaf;
 use super::tree::To;
 use crate::keyspace::value::End;
 
-/// The bytes that an entry of a list takes at least beside its element.
+/// Minimum overhead of a list entry, in bytes.
 const HEAD: usize = 11;
 
 fn entry(item: &[u8]) -> Entry<'_> {
@@ -21,12 +21,12 @@ impl Parted {
         self.main.extend(&self.reads.parts, items.map(entry));
     }
 
-    /// About the bytes that the elements would take in a list in memory.
+    /// Approximate size that the elements would have in an in-memory list, in bytes.
     pub(in crate::keyspace::value) fn packed_bytes(&self) -> usize {
         self.main.bytes().saturating_sub((HEAD - 1) * self.len())
     }
 
-    /// The elements of a range of positions.
+    /// Iterates over the elements in an index range.
     pub(in crate::keyspace::value) fn items(
         &self,
         range: Range<usize>,
@@ -34,7 +34,7 @@ impl Parted {
         self.main.range(&self.reads, range).map(|entry| entry.value)
     }
 
-    /// Shows the elements of a range of positions until `show` returns false, and holds none.
+    /// Visits the elements in an index range until `show` returns false, without pinning them in memory.
     pub(in crate::keyspace::value) fn each_item(
         &self,
         range: Range<usize>,
@@ -44,12 +44,13 @@ impl Parted {
         self.main.each(&self.reads, range, reverse, |entry| show(entry.value));
     }
 
-    /// Reads the parts with the elements of a range of positions.
+    /// Loads the chunks that hold the elements in an index range.
     pub(crate) fn touch_items(&self, range: Range<usize>) {
         self.each_item(range, false, |_| true);
     }
 
-    /// Replaces the elements at some positions, all in one part, by one or none. `None` if that cannot be read.
+    /// Replaces the elements at `positions`, which must lie in one chunk, with at most one element. Returns
+    /// `None` if the chunk cannot be read.
     pub(in crate::keyspace::value) fn splice(
         &mut self,
         positions: Range<usize>,
@@ -72,7 +73,8 @@ impl Parted {
         self.splice(index..index, Some(item));
     }
 
-    /// Shows all elements. Returns whether they could be read; if not, that is no failure of the collection.
+    /// Visits all elements. Returns false if a chunk cannot be read, without recording a failure for the
+    /// collection.
     pub(in crate::keyspace::value) fn try_each_item(&self, mut show: impl FnMut(&[u8])) -> bool {
         let mut position = 0;
         while let Some(spot) = self.main.spot(To::Position(position)).filter(|spot| position < spot.end()) {
@@ -89,7 +91,7 @@ impl Parted {
         self.cut(end..self.len()).and_then(|()| self.cut(0..range.start.min(end)));
     }
 
-    /// Takes an element from an end.
+    /// Pops an element from the given end.
     pub(in crate::keyspace::value) fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
         let index = if end == End::Left { 0 } else { self.len().checked_sub(1)? };
         let mut taken = None;
@@ -97,7 +99,7 @@ impl Parted {
         taken.filter(|_| self.splice(index..index + 1, None).is_some())
     }
 
-    /// Removes the elements of a range of positions. Parts that go whole are not read.
+    /// Removes the elements in an index range. Chunks that are removed entirely are not read.
     fn cut(&mut self, mut range: Range<usize>) -> Option<()> {
         while !range.is_empty() {
             let spot = self.main.spot(To::Position(range.start))?;
@@ -131,7 +133,8 @@ impl Parted {
                 let parts = &self.reads.parts;
                 self.main.change(parts, to, |leaf, _| *leaf = Leaf::of(parts, &entries));
             }
-            // If parts were merged, some elements are compared twice. None of them is equal any more.
+            // If chunks were merged, some elements are compared twice. This is harmless, because the matches
+            // among them are already gone.
             rest = if from == End::Left { end - count..self.len() } else { 0..start };
             removed += count;
         }

@@ -1,4 +1,5 @@
-//! A collection in parts as the base of an append-only file has it: the records are named, and only the changes are written.
+//! The representation of a chunked collection in an AOF base file. Disk records are stored by reference, and
+//! only unflushed changes are written out.
 
 use std::sync::Arc;
 
@@ -11,10 +12,10 @@ use super::{Parted, Parts, Type};
 use crate::keyspace::value::stream::Marks;
 use crate::keyspace::value::{Stream, Value};
 
-/// All that is in memory of a part, but for the copy of its record.
+/// The in-memory state of a chunk, excluding its cached record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoredPart<'a> {
-    /// It belongs to the second tree.
+    /// Whether the chunk belongs to the secondary tree.
     pub is_marked: bool,
     pub fence: Key<'a>,
     pub count: u32,
@@ -25,12 +26,13 @@ pub(crate) struct StoredPart<'a> {
 }
 
 impl Parted {
-    /// The number of its type, and when its first field expires.
+    /// Returns the collection's type number and its earliest field expiry time.
     pub(crate) fn head(&self) -> (u8, u64) {
         (self.of as u8, self.first_expiry)
     }
 
-    /// Shows the part at a position, which counts through both trees. Returns the position of the next one; `None` if there was none.
+    /// Visits the chunk at `position`, which runs through the main tree and then the secondary tree. Returns
+    /// the position of the next chunk, or `None` if `position` is past the end.
     pub(crate) fn stored_part(&self, position: usize, show: impl FnOnce(StoredPart<'_>)) -> Option<usize> {
         let is_marked = position >= self.len();
         let (tree, before) = if is_marked { (&self.marked, self.len()) } else { (&self.main, 0) };
@@ -51,12 +53,12 @@ impl Parted {
     }
 }
 
-/// A collection that is put together from its stored parts.
+/// Rebuilds a collection from its stored chunks.
 #[derive(Debug)]
 pub(crate) struct Assembly(Parted);
 
 impl Assembly {
-    /// For what [`Parted::head`] has returned. `None` if there is no such type.
+    /// Starts from the result of [`Parted::head`]. Returns `None` if the type number is unknown.
     pub(crate) fn new(parts: &Arc<Parts>, (number, first_expiry): (u8, u64)) -> Option<Self> {
         let of = [Type::List, Type::Hash, Type::Set, Type::ZSet, Type::Stream]
             .into_iter()
@@ -68,7 +70,7 @@ impl Assembly {
         self.0.of == Type::Stream
     }
 
-    /// Adds the next part. Returns false if it has no entries, or if there is no such record.
+    /// Adds the next chunk. Returns false if it is empty or its record does not exist.
     pub(crate) fn add(&mut self, part: StoredPart<'_>) -> bool {
         let Parted { main, marked, reads, .. } = &mut self.0;
         if part.count == 0 || part.record.is_some_and(|record| !reads.parts.store().retain(record)) {
@@ -84,7 +86,7 @@ impl Assembly {
         true
     }
 
-    /// The collection. A stream also needs `rest`, which is what [`Stream::without_parts`] has returned.
+    /// Returns the finished collection. A stream also needs `rest`, the result of [`Stream::without_parts`].
     pub(crate) fn finish(self, rest: Option<(Stream, Marks)>) -> Value {
         match rest {
             Some((stream, marks)) => stream.with_parts(self.0, marks).into(),

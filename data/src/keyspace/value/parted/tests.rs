@@ -1,4 +1,4 @@
-//! Each collection in parts is compared with one in memory that gets the same changes.
+//! Compares each chunked collection with an in-memory collection that receives the same changes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,7 +31,8 @@ fn blank(tier: &Tier) -> Keyspace {
     keyspace
 }
 
-/// A short name, or one too long for a small encoding that begins as many others do.
+/// Returns either a short name, or a name that is too long for a small encoding and shares its prefix with
+/// many others.
 fn name(random: &mut Rng) -> Vec<u8> {
     match random.u16(..600) {
         number @ ..300 => number.to_string().into_bytes(),
@@ -47,7 +48,7 @@ fn upsert<T: Collection, R: std::fmt::Debug>(
     keyspace.upsert(AT, key, change).ok().map(|result| format!("{result:?}"))
 }
 
-/// Makes the change, or the read, that a seed stands for. Returns its result; `None` if it has failed.
+/// Performs the write or read derived from `seed`. Returns its result, or `None` if it failed.
 fn act(keyspace: &mut Keyspace, seed: u64) -> Option<String> {
     let random = &mut Rng::with_seed(seed);
     let (key, kind, end) = (
@@ -133,7 +134,7 @@ fn act(keyspace: &mut Keyspace, seed: u64) -> Option<String> {
     }
 }
 
-/// All elements of a value, in an order that does not depend on its form.
+/// Returns all elements of a value, in an order that does not depend on its encoding.
 fn elements(value: ValueRef<'_>) -> Vec<String> {
     let sorted = |all: BTreeSet<String>| all.into_iter().collect();
     match value {
@@ -162,7 +163,7 @@ fn content(keyspace: &Keyspace) -> Vec<Option<(usize, Vec<String>)>> {
     KEYS.iter().map(|key| keyspace.peek(AT, key).map(of)).collect()
 }
 
-/// The collections in parts of a keyspace, after they were written to a snapshot and read from it. `meanwhile` runs between the steps.
+/// Round-trips a keyspace's chunked collections through a snapshot. `meanwhile` runs between the write steps.
 fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&mut Keyspace)) -> Keyspace {
     let aux = Aux { aof_base, ..Aux::default() };
     let mut writer = RdbWriter::begin_for(&aux, keyspace);
@@ -177,7 +178,7 @@ fn reloaded(keyspace: &mut Keyspace, aof_base: bool, mut meanwhile: impl FnMut(&
     let mut finisher = Finisher::new(Format::default());
     let mut bytes = finisher.finish(writer.take(), true);
     bytes.extend(finisher.end());
-    // Room is made before the first collection, not after it.
+    // Memory must be freed before the first collection is loaded, not after.
     let (tier, memory) = (keyspace.tier().unwrap(), keyspace.tier().unwrap().parts.memory());
     let prepare = |_: &Aux| {
         assert!(aof_base || tier.parts.memory() <= memory);
@@ -217,7 +218,7 @@ fn parts_behave_as_memory_does_and_every_record_is_counted_once() {
         assert_eq!(keyspace.cold().in_parts, KEYS.len());
         let loaded = reloaded(&mut keyspace, round % 2 == 0, |keyspace| both(keyspace, &mut plain));
         assert_eq!(content(&loaded), before, "round {round}");
-        // The changes go on in what a restart would have.
+        // Continue with the state that a restart would load.
         keyspace = reloaded(&mut keyspace, true, |_| {});
     }
     while let Some(job) = &mut relocation {

@@ -1,6 +1,6 @@
-//! Parts in order, in a B+-tree that counts their entries. It finds a part by a key or a position without a read.
+//! A counted B+-tree of chunks. It finds a chunk by key or by entry position without reading from disk.
 //!
-//! Copies of a tree share its nodes and parts, and one that is shared is copied before it changes.
+//! Clones of a tree share its nodes and chunks, with copy-on-write.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::leaf::{ENTRIES, Leaf};
 use super::parts::Parts;
 use super::reads::Reads;
 
-/// The most children of a node.
+/// Maximum number of children per node.
 const CHILDREN: usize = 32;
 
-/// A key that no entry behind it is below, and all entries before it are.
+/// A separator key: greater than all entries before it, and less than or equal to all entries after it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fence {
     order: u64,
@@ -25,7 +25,7 @@ impl Fence {
         Self { order, name: (!name.is_empty()).then(|| name.into()) }
     }
 
-    /// The shortest one between two entries.
+    /// Returns the shortest separator between two adjacent entries.
     fn between(before: &Entry<'_>, behind: &Entry<'_>) -> Self {
         let common = before.name.iter().zip(behind.name).take_while(|(a, b)| a == b).count();
         let len = if before.order == behind.order { common + 1 } else { 0 };
@@ -45,7 +45,7 @@ enum Below {
 
 #[derive(Clone, Debug)]
 struct Child {
-    /// That of the first child of a node is not used.
+    /// Unused for the first child of a node.
     fence: Fence,
     count: usize,
     below: Below,
@@ -70,19 +70,20 @@ fn total(children: &[Child]) -> usize {
     children.iter().map(|child| child.count).sum()
 }
 
-/// The way to a part.
+/// Selects the chunk to descend to.
 #[derive(Clone, Copy)]
 pub(super) enum To<'a> {
-    /// The one that has this key, or would have it. Positions are not counted on this way.
+    /// The chunk that contains this key, or would contain it. Positions are not computed during this descent.
     Key(Key<'a>),
-    /// The one with the entry at this position, or the last one.
+    /// The chunk that contains this entry position, or the last chunk if the position is out of range.
     Position(usize),
-    /// The one in which this turns from true to false.
+    /// The chunk in which this predicate changes from true to false.
     Turn(&'a dyn Fn(Key<'_>) -> bool),
 }
 
 impl To<'_> {
-    /// The index of the child on the way. `start` is the position of the first entry of `children`, and becomes that of the child.
+    /// Returns the index of the child to descend into. Advances `start` from the first entry position of
+    /// `children` to that of the child.
     fn child(self, children: &[Child], start: &mut usize) -> usize {
         let later = children.get(1..).unwrap_or_default();
         let index = match self {
@@ -101,11 +102,11 @@ impl To<'_> {
     }
 }
 
-/// A part, and its place in the tree.
+/// A chunk and its location in the tree.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spot<'a> {
     pub(super) leaf: &'a Leaf,
-    /// The position of its first entry.
+    /// The position of the chunk's first entry.
     pub(super) start: usize,
     pub(super) fence: Key<'a>,
 }
@@ -129,17 +130,17 @@ impl Tree {
         self.len
     }
 
-    /// The bytes of all entries.
+    /// Total size of all entries in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether it has a copy that has not changed.
+    /// Whether the root is still shared with a clone.
     pub(super) fn is_shared(&self) -> bool {
         Arc::strong_count(&self.root) > 1
     }
 
-    /// `None` if there are no entries.
+    /// Finds a chunk. Returns `None` if the tree is empty.
     pub(super) fn spot(&self, to: To<'_>) -> Option<Spot<'_>> {
         let (mut children, mut start, mut fence) = (&self.root, 0, Key::default());
         loop {
@@ -153,7 +154,8 @@ impl Tree {
         }
     }
 
-    /// Sets or removes the entry with a key, without a read that could fail. `old` is the size of the present one.
+    /// Sets or removes the entry with `key`. No disk read has to succeed for this. `old` is the size of the
+    /// current entry.
     pub(super) fn put(
         &mut self,
         parts: &Arc<Parts>,
@@ -164,7 +166,8 @@ impl Tree {
         self.change(parts, To::Key(key), |leaf, _| leaf.put(key, old, new));
     }
 
-    /// Changes a part, whose first position `change` gets, too. The part is then removed, split or merged if it should be.
+    /// Calls `change` with a chunk and the position of its first entry, then removes, splits or merges the
+    /// chunk as needed.
     pub(super) fn change(&mut self, parts: &Arc<Parts>, to: To<'_>, change: impl FnOnce(&mut Leaf, usize)) {
         if self.root.is_empty() {
             self.push(Fence::default(), Leaf::of(parts, &[]));
@@ -188,7 +191,7 @@ impl Tree {
         parts.make_room();
     }
 
-    /// Adds a part behind all others.
+    /// Appends a chunk.
     pub(super) fn push(&mut self, fence: Fence, leaf: Leaf) {
         self.bytes += leaf.bytes;
         let child = Child::of_leaf(fence, leaf);
@@ -198,7 +201,7 @@ impl Tree {
         self.tidy_root();
     }
 
-    /// Adds entries behind all others, in parts that have room for more.
+    /// Appends entries as new chunks, leaving free space in each.
     pub(super) fn extend<'a>(&mut self, parts: &Arc<Parts>, entries: impl Iterator<Item = Entry<'a>>) {
         let (mut entries, mut some) = (entries.peekable(), Vec::new());
         while let Some(first) = entries.next() {
@@ -230,7 +233,8 @@ impl Tree {
         }
     }
 
-    /// How many entries `is_before` is true for. It must be true for the first keys, and false for all others.
+    /// Counts the entries that satisfy `is_before`, which must be true for a prefix of the keys and false for
+    /// the rest.
     pub(super) fn rank(&self, reads: &Reads, is_before: &dyn Fn(Key<'_>) -> bool) -> usize {
         let Some(spot) = self.spot(To::Turn(is_before)) else { return 0 };
         let content = reads.content(spot.leaf, true).unwrap_or_default();
@@ -239,7 +243,8 @@ impl Tree {
     }
 }
 
-/// Lets `change` alter the lowest node on a way, and tidies the nodes above it. It gets the index and the first position of the part.
+/// Descends to the lowest inner node, calls `change` on it, then rebalances its ancestors. `change` also
+/// receives the chunk's index and first entry position.
 fn descend(
     children: &mut Vec<Child>,
     to: To<'_>,
@@ -254,7 +259,8 @@ fn descend(
     tidy_node(children, index);
 }
 
-/// Counts the entries of a child that is a node, and removes or splits it.
+/// Recounts the entries of an inner child node. Removes the node if it is empty, and splits it if it is
+/// overfull.
 fn tidy_node(children: &mut Vec<Child>, index: usize) {
     let Some(Child { count, below: Below::Node(below), .. }) = children.get_mut(index) else { return };
     if below.is_empty() {
@@ -273,7 +279,8 @@ fn tidy_node(children: &mut Vec<Child>, index: usize) {
     }
 }
 
-/// Merges a small part with the next one if both are small. Those at the ends of a node stay, because queues empty them anyway.
+/// Merges a chunk with the next one if both are small. Skips the chunks at either end of a node, because
+/// queue workloads drain them anyway.
 fn merge(parts: &Arc<Parts>, children: &mut Vec<Child>, index: usize) {
     let leaf = |index: usize| children.get(index).and_then(Child::leaf);
     if index > 0 && leaf(index + 1).is_some_and(|next| next.is_sparse(leaf(index), 2)) {
@@ -281,7 +288,8 @@ fn merge(parts: &Arc<Parts>, children: &mut Vec<Child>, index: usize) {
     }
 }
 
-/// Puts the entries of some parts into as many as they need. If one cannot be read, all stay as they are.
+/// Redistributes the entries of a range of chunks over as many chunks as they need. Changes nothing if a
+/// chunk cannot be read.
 fn rebuild(parts: &Arc<Parts>, children: &mut Vec<Child>, range: Range<usize>) -> Option<()> {
     let old = children.get(range.clone())?;
     let contents: Vec<_> =

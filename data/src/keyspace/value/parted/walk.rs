@@ -1,4 +1,4 @@
-//! Goes through the entries at a range of positions.
+//! Iteration over a range of entry positions.
 
 use std::ops::Range;
 
@@ -8,19 +8,19 @@ use super::parts::Parts;
 use super::reads::Reads;
 use super::tree::{To, Tree};
 
-/// A walk keeps its first parts in memory. The others would only push out what is used more often.
+/// A walk caches only this many leading chunks. Caching the rest would just displace hotter data.
 const CACHED: usize = 4;
-/// The most parts that the disk is asked for before they are needed.
+/// Maximum readahead, in chunks.
 const AHEAD: usize = 32;
 
-/// The parts with the entries of a range, each with the positions of these entries in it.
+/// Iterates over the chunks that cover a range, yielding each with the matching positions inside it.
 #[derive(Clone, Debug)]
 struct Leaves<'a> {
     tree: &'a Tree,
     rest: Range<usize>,
 }
 
-/// Takes the first or the last part off a range.
+/// Consumes the first or last chunk of a range.
 fn take<'a>(tree: &'a Tree, rest: &mut Range<usize>, from_end: bool) -> Option<(&'a Leaf, Range<usize>)> {
     rest.end = rest.end.min(tree.len());
     let position = if from_end { rest.clone().next_back() } else { rest.clone().next() }?;
@@ -45,7 +45,8 @@ impl DoubleEndedIterator for Leaves<'_> {
 }
 
 impl Tree {
-    /// The entries of a range. They are held in memory, so a [`Walk`] is better for many.
+    /// Iterates over the entries in a range. They are pinned in memory, so prefer a [`Walk`] for large
+    /// ranges.
     pub(super) fn range<'a>(
         &'a self,
         reads: &'a Reads,
@@ -59,7 +60,7 @@ impl Tree {
         })
     }
 
-    /// Shows the entries of a range until `show` returns false, and holds none.
+    /// Visits the entries in a range until `show` returns false, without pinning them in memory.
     pub(super) fn each(
         &self,
         reads: &Reads,
@@ -80,13 +81,13 @@ impl Tree {
     }
 }
 
-/// A position in a range of a tree that does not change.
+/// A cursor over a range of a tree. The tree must not change during the walk.
 #[derive(Clone, Debug)]
 pub(super) struct Walk {
     rest: Range<usize>,
     reverse: bool,
     steps: usize,
-    /// The part of `rest` that the disk was not asked for yet, and for how many parts it was.
+    /// The range that has not been read ahead yet, and the number of chunks that have.
     unasked: Range<usize>,
     asked: usize,
 }
@@ -96,7 +97,7 @@ impl Walk {
         Self { rest: range.clone(), reverse, steps: 0, unasked: range, asked: 0 }
     }
 
-    /// The next part, the positions in it, and whether it should stay in memory.
+    /// Returns the next chunk, the positions to visit in it, and whether it should be cached.
     pub(super) fn next_leaf<'a>(
         &mut self,
         tree: &'a Tree,
@@ -114,7 +115,8 @@ impl Walk {
         Some((leaf, within, self.steps <= CACHED))
     }
 
-    /// Shows the entries at some positions of a part until `show` returns false. Returns whether it never did.
+    /// Visits a chunk's entries at the positions `within` until `show` returns false. Returns whether the
+    /// walk should continue.
     pub(super) fn show(
         &self,
         content: &Content,

@@ -1,4 +1,5 @@
-//! Values as a whole: which are in parts, how they come to be, and changes that are taken back if a read fails.
+//! Value-level operations on chunked collections: detecting them, converting to them, and rolling back a
+//! change after a failed read.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ impl Parted {
 }
 
 impl<'a> ValueRef<'a> {
-    /// The parts of a collection that has any.
+    /// The chunked representation, if the value uses it.
     #[inline]
     pub(crate) fn parted(self) -> Option<&'a Parted> {
         match self {
@@ -33,13 +34,14 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// Whether it is a collection whose elements are in parts, each of which may be on disk.
+    /// Whether the value is a collection split into chunks, each of which may be on disk.
     #[must_use]
     pub fn is_in_parts(self) -> bool {
         self.parted().is_some()
     }
 
-    /// Whether it could be in parts, and is not. Small encodings cannot, because clients see their order.
+    /// Whether the value is not chunked yet but could be. Small encodings are never chunked, because clients
+    /// can observe their element order.
     pub(crate) fn can_be_parted(self) -> bool {
         match self {
             Self::Str { .. } | Self::Bloom(_) => false,
@@ -67,7 +69,8 @@ impl Value {
         }
     }
 
-    /// Puts a collection into parts, if it [can be](ValueRef::can_be_parted). Returns its earlier form.
+    /// Splits a collection into chunks [if possible](ValueRef::can_be_parted). Returns its previous
+    /// representation.
     pub(crate) fn put_in_parts(&mut self, parts: &Arc<Parts>) -> Option<Self> {
         let view = Some(ValueRef::from(&*self)).filter(|view| view.can_be_parted())?;
         let of = match view {
@@ -81,7 +84,7 @@ impl Value {
         match self {
             Self::Stream(stream) => return Some(stream.put_in_parts(parted).into()),
             Self::List(list) => {
-                // Numbers become texts only for a moment.
+                // Work in batches, because integers need temporary buffers for their string form.
                 let mut items = list.iter().peekable();
                 while items.peek().is_some() {
                     let some: Vec<_> = items.by_ref().take(4096).collect();
@@ -90,7 +93,7 @@ impl Value {
             }
             Self::ZSet(set) => parted.fill(set.iter().filter_map(|(score, member)| match member {
                 Text::Bytes(name) => Some((name, mark_of(score), &[][..])),
-                Text::Digits(_) => None, // only the small encoding has numbers
+                Text::Digits(_) => None, // only the small encoding stores integers
             })),
             _ => {
                 let fields = ValueRef::from(&*self).fields()?;
@@ -100,14 +103,14 @@ impl Value {
         Some(std::mem::replace(self, parted.into_value()))
     }
 
-    /// Called before a change of a value that may be in parts. [`Value::end_change`] needs the result.
+    /// Called before changing a value that may be chunked. Pass the result to [`Value::end_change`].
     #[inline(never)]
     pub(in crate::keyspace) fn begin_change(&mut self) -> Option<Newest> {
         self.parted_mut()?.begin_change();
         if let Self::Stream(stream) = self { Some(stream.newest()) } else { None }
     }
 
-    /// Takes the change back if a part could not be read. Returns whether it stands.
+    /// Ends the change, rolling it back if a chunk could not be read. Returns whether the change was kept.
     #[inline(never)]
     pub(in crate::keyspace) fn end_change(&mut self, newest: Option<Newest>) -> bool {
         let stands = self.parted_mut().is_none_or(Parted::end_change);

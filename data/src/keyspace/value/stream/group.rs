@@ -1,4 +1,5 @@
-//! Groups of consumers. Each entry goes to one consumer of a group, and is pending until that consumer acknowledges it.
+//! Consumer groups. Each entry is delivered to one consumer in a group, and stays pending until that consumer
+//! acknowledges it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,19 +7,19 @@ use std::sync::Arc;
 use super::{StreamId, tree_bytes};
 use crate::keyspace::compaction::{Mover, address};
 
-/// The additional bytes of a shared name.
+/// Reference-counting overhead of a shared name, in bytes.
 const SHARED: usize = 16;
 
-/// Consumers that share the entries of a stream.
+/// A consumer group.
 #[derive(Clone, Debug)]
 pub struct Group {
     /// The last entry that was delivered.
     pub last: StreamId,
-    /// How many entries of the stream were delivered or passed over; `None` if that is not known.
+    /// Number of stream entries delivered or skipped, or `None` if unknown.
     pub read: Option<u64>,
     pending: BTreeMap<StreamId, Pending>,
     consumers: BTreeMap<Arc<[u8]>, Consumer>,
-    /// Bytes of the names of consumers.
+    /// Total length of the consumer names, in bytes.
     names: usize,
 }
 
@@ -29,11 +30,11 @@ pub struct Pending {
     pub consumer: Arc<[u8]>,
     /// The time of the last delivery, in Unix milliseconds.
     pub delivered_at: u64,
-    /// How often it was delivered.
+    /// The delivery count.
     pub deliveries: u64,
 }
 
-/// A consumer of a group.
+/// A consumer in a group.
 #[derive(Clone, Debug, Default)]
 pub struct Consumer {
     /// When the consumer last asked for entries, in Unix milliseconds.
@@ -64,12 +65,12 @@ impl Group {
         &self.pending
     }
 
-    /// The consumers by name.
+    /// Iterates over the consumers in name order.
     pub fn consumers(&self) -> impl ExactSizeIterator<Item = (&[u8], &Consumer)> {
         self.consumers.iter().map(|(name, consumer)| (&**name, consumer))
     }
 
-    /// The consumer of this name.
+    /// Looks up a consumer by name.
     #[must_use]
     pub fn consumer(&self, name: &[u8]) -> Option<&Consumer> {
         self.consumers.get(name)
@@ -89,7 +90,8 @@ impl Group {
         is_new
     }
 
-    /// Assigns an entry to an existing consumer, even if another one had it. Returns whether the consumer exists.
+    /// Assigns an entry to an existing consumer, taking it from its previous owner if necessary. Returns
+    /// whether the consumer exists.
     pub fn give(&mut self, id: StreamId, name: &[u8], delivered_at: u64, deliveries: u64) -> bool {
         let Some((name, consumer)) = self
             .consumers
@@ -111,8 +113,8 @@ impl Group {
         true
     }
 
-    /// Removes an entry from the pending ones, because it was acknowledged or no longer exists. Returns whether it was
-    /// pending.
+    /// Removes an entry from the pending list, because it was acknowledged or no longer exists. Returns
+    /// whether it was pending.
     pub fn settle(&mut self, id: StreamId) -> bool {
         let Some(pending) = self.pending.remove(&id) else { return false };
         if let Some(consumer) = self.consumers.get_mut(&pending.consumer) {
@@ -121,7 +123,7 @@ impl Group {
         true
     }
 
-    /// Removes a consumer and its pending entries. Returns how many entries that were.
+    /// Removes a consumer and its pending entries. Returns the number of pending entries removed.
     pub fn remove(&mut self, name: &[u8]) -> Option<usize> {
         let consumer = self.consumers.remove(name)?;
         self.names -= name.len();
@@ -129,12 +131,12 @@ impl Group {
         Some(consumer.pending.len())
     }
 
-    /// About how many bytes the group takes beside the `Group` itself.
+    /// Approximate memory used in addition to the `Group` itself, in bytes.
     pub(super) fn memory(&self) -> usize {
         let (pending, consumers) = (self.pending.len(), self.consumers.len());
         let consumer = size_of::<(Arc<[u8]>, Consumer)>();
-        // Pending entries are in the list of the group and in those of the consumers. Each consumer's list has at least
-        // one leaf.
+        // Each pending entry is in both the group's list and its consumer's list. A consumer's list takes at
+        // least one B-tree leaf.
         let lists = tree_bytes(pending, size_of::<(StreamId, Pending)>())
             + tree_bytes(pending, size_of::<StreamId>())
             + pending.min(consumers).saturating_sub(1) * tree_bytes(1, size_of::<StreamId>());

@@ -1,17 +1,17 @@
-//! The IDs of entries: a time and a number.
+//! Stream entry IDs, which consist of a timestamp and a sequence number.
 
 use std::fmt;
 use std::ops::Deref;
 
-/// Bytes of the longest text of an ID.
+/// Maximum length of a formatted ID, in bytes.
 const TEXT_MAX: usize = 41;
 
-/// The ID of an entry of a stream. Within a stream each new ID is higher than all before.
+/// A stream entry ID. IDs are strictly increasing within a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
     /// Usually the Unix time in milliseconds.
     pub ms: u64,
-    /// Distinguishes entries of the same millisecond.
+    /// Distinguishes entries within the same millisecond.
     pub seq: u64,
 }
 
@@ -21,7 +21,7 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The text of an ID. It can be used as a slice of bytes.
+/// A formatted ID. Dereferences to a byte slice.
 #[derive(Clone, Copy, Debug)]
 pub struct IdText {
     bytes: [u8; TEXT_MAX],
@@ -42,7 +42,7 @@ impl StreamId {
     /// The highest ID.
     pub const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
-    /// The ID as clients see it: time and number with a dash between them.
+    /// Formats the ID as clients see it: `<ms>-<seq>`.
     #[must_use]
     pub fn text(self) -> IdText {
         let mut text = IdText { bytes: [0; TEXT_MAX], len: 0 };
@@ -77,13 +77,13 @@ impl StreamId {
         }
     }
 
-    /// The ID in the form of snapshots. These bytes sort like the IDs.
+    /// Encodes the ID as stored in snapshots. The encoding preserves the sort order.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         (u128::from(self.ms) << 64 | u128::from(self.seq)).to_be_bytes()
     }
 
-    /// Reads an ID in the form of snapshots.
+    /// Decodes an ID as stored in snapshots.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let whole = u128::from_be_bytes(bytes);

@@ -1,7 +1,7 @@
-//! Streams: entries in the order of their IDs, in blocks of some dozens, and groups of consumers that read them.
+//! Streams and their consumer groups. Entries are stored in ID order, in blocks of a few dozen.
 //!
-//! Copies of a stream share its blocks, and a block is copied before it changes. So a snapshot can show a copy of a
-//! large stream, which takes no more memory than a list of blocks.
+//! Clones of a stream share its blocks, with copy-on-write. A snapshot can therefore read from a clone of a
+//! large stream, which only costs the memory for a list of blocks.
 
 mod group;
 mod id;
@@ -23,55 +23,56 @@ use super::Limits;
 use super::parted::Parted;
 use crate::keyspace::compaction::{Mover, Progress, Within, address};
 
-/// What a block takes in memory beside its bytes, including its entry in the map.
+/// Memory overhead per block, including its map entry.
 const NODE_BYTES: usize = 64;
 
-/// About how many bytes a `BTreeMap` with `len` entries of `entry` bytes takes. A leaf has room for 11 entries, and
-/// holds six of them if all came in order.
+/// Approximate size of a `BTreeMap` with `len` entries of `entry` bytes each. A leaf has capacity for 11
+/// entries, but holds only six after sequential insertion.
 const fn tree_bytes(len: usize, entry: usize) -> usize {
     const ROOM: usize = 11;
     let leaves = if len <= ROOM { (len > 0) as usize } else { len.div_ceil(6) };
     leaves * (ROOM * entry + 16)
 }
 
-/// The highest count that commands can name.
+/// The largest counter value that a command argument can express.
 const COUNT_MAX: u64 = i64::MAX as u64;
 
-/// A stream. Unlike a collection it may be empty, because its groups and its last ID are data, too.
+/// A stream. Unlike other collections, it can exist without entries, because its groups and last ID are also
+/// data.
 #[derive(Clone, Debug, Default)]
 pub struct Stream(Box<Body>);
 
 #[derive(Clone, Debug, Default)]
 struct Body {
-    /// The blocks. The key is the ID of the first entry that a block ever had.
+    /// The blocks, keyed by the ID of the first entry ever added to each.
     nodes: BTreeMap<StreamId, Arc<Node>>,
-    /// The blocks before those, if the stream is in parts.
+    /// The blocks that precede `nodes`, if the stream is chunked.
     older: Option<Box<Parted>>,
     groups: BTreeMap<Box<[u8]>, Group>,
     marks: Marks,
-    /// Bytes that blocks and groups take.
+    /// Memory used by blocks and groups, in bytes.
     bytes: usize,
 }
 
-/// What a stream records about its entries, including deleted ones.
+/// Stream metadata about current and deleted entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// Number of entries.
     pub len: usize,
-    /// The ID of the first entry; the lowest one if there is none.
+    /// The ID of the first entry, or the minimum ID if the stream is empty.
     pub first: StreamId,
-    /// The highest ID that any entry ever had.
+    /// The highest ID ever added.
     pub last: StreamId,
-    /// The highest ID that was deleted by `XDEL` or the like, not by trimming.
+    /// The highest ID deleted explicitly, for example by `XDEL`. Trimming does not count.
     pub deleted: StreamId,
     /// How many entries were ever added.
     pub added: u64,
 }
 
-/// The entries that a reader has received already.
+/// The entries that a reader has already received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Past {
-    /// The entries up to this one.
+    /// All entries up to and including this ID.
     Entry(StreamId),
     /// The entries that were delivered to the group with this name.
     Delivered(Arc<[u8]>),
@@ -80,14 +81,15 @@ pub enum Past {
 /// How a stream is to be trimmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trim {
-    /// The newest entries, this many, are kept.
+    /// Keep this many of the newest entries.
     Len(usize),
-    /// The entries from this ID on are kept.
+    /// Keep the entries with this ID or higher.
     From(StreamId),
 }
 
 impl Stream {
-    /// Adds a block of a snapshot behind the others. The bytes are checked. Returns whether they are valid there.
+    /// Validates a block from a snapshot and appends it. Returns false if the block is malformed or out of
+    /// order.
     pub fn load_node(&mut self, id: StreamId, bytes: Vec<u8>) -> bool {
         let behind = self.0.nodes.last_key_value().map(|(id, _)| *id).max(Some(self.0.marks.last));
         let Some((node, last)) = Node::load(id, bytes).filter(|_| Some(id) > behind) else { return false };
@@ -106,13 +108,13 @@ impl Stream {
         true
     }
 
-    /// What the stream records about its entries.
+    /// The stream's metadata.
     #[must_use]
     pub fn marks(&self) -> Marks {
         self.0.marks
     }
 
-    /// Changes these records. The number of entries and the first ID stay as they are.
+    /// Updates the metadata. The entry count and the first ID cannot be changed this way.
     pub fn set_marks(&mut self, change: impl FnOnce(&mut Marks)) {
         let Marks { len, first, .. } = self.0.marks;
         change(&mut self.0.marks);
@@ -122,17 +124,17 @@ impl Stream {
 
     /// Number of entries.
     #[must_use]
-    #[expect(clippy::len_without_is_empty, reason = "a stream without entries is no empty one")]
+    #[expect(clippy::len_without_is_empty, reason = "a stream without entries still holds data")]
     pub fn len(&self) -> usize {
         self.0.marks.len
     }
 
-    /// The blocks in their order.
+    /// Iterates over the blocks in order.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (StreamId, &Node)> {
         Counted(self.nodes_after(None), self.0.nodes.len() + self.parted().map_or(0, Parted::len))
     }
 
-    /// The blocks behind the one with this ID, in order.
+    /// Iterates in order over the blocks after block `id`.
     pub fn nodes_after(&self, id: Option<StreamId>) -> impl Iterator<Item = (StreamId, &Node)> {
         let from = id.map_or(Some(StreamId::MIN), StreamId::next);
         let nodes = from.into_iter().flat_map(|from| self.0.nodes.range(from..));
@@ -150,7 +152,7 @@ impl Stream {
         self.0.older_nodes(from, to).chain(newest.map(|(id, node)| (*id, &**node)))
     }
 
-    /// The entries from `from` to `to`, both included.
+    /// Iterates over the entries from `from` to `to`, inclusive.
     pub fn entries(&self, from: StreamId, to: StreamId) -> impl Iterator<Item = Entry<'_>> + Clone {
         let nodes = self.nodes_with(from, to);
         nodes.flat_map(move |(id, node)| node.entries_from(id, from)).take_while(move |entry| entry.id <= to)
@@ -168,8 +170,8 @@ impl Stream {
         self.entries(id, id).next()
     }
 
-    /// Whether there are entries that the reader has not received. Also true if the reader's group does not exist,
-    /// because the reader must be told of that.
+    /// Whether there are entries that the reader has not received. Also true if the reader's group does not
+    /// exist, so that the reader can be notified.
     #[must_use]
     pub fn has_after(&self, past: &Past) -> bool {
         let past = match past {
@@ -182,14 +184,15 @@ impl Stream {
         self.top().is_some_and(|top| top > past)
     }
 
-    /// The highest ID of the present entries.
+    /// The highest ID among the existing entries.
     #[must_use]
     pub fn top(&self) -> Option<StreamId> {
-        // This is usually the last ID ever, but that entry may have been deleted.
+        // This is usually the last ID added, but that entry may have been deleted.
         self.entries_back(StreamId::MIN, StreamId::MAX).next().map(|entry| entry.id)
     }
 
-    /// Adds an entry. `fields` holds names and values alternately. The ID must be higher than all before.
+    /// Appends an entry. `fields` holds alternating names and values. The ID must be greater than all
+    /// previous IDs.
     pub fn push(&mut self, id: StreamId, fields: &[&[u8]]) {
         let limits = Limits::current();
         let bytes = fields.iter().map(|text| text.len()).sum();
@@ -218,7 +221,7 @@ impl Stream {
         self.0.retire_nodes();
     }
 
-    /// Deletes an entry. Returns whether it was there.
+    /// Deletes an entry. Returns whether it existed.
     pub fn delete(&mut self, id: StreamId) -> bool {
         let Some((own, node)) = self.0.node_with(id) else { return false };
         let found = node.entries_from(own, id).next().filter(|entry| entry.id == id).map(node::Gone::from);
@@ -231,14 +234,14 @@ impl Stream {
         true
     }
 
-    /// Deletes entries of one block. The block is removed with its last entry.
+    /// Deletes entries from one block, and removes the block if it becomes empty.
     fn delete_in(&mut self, own: StreamId, old: Arc<Node>, gone: &[node::Gone]) {
         if old.live() == gone.len() {
             return self.delete_node(own, &old);
         }
         let Body { nodes, older, marks, bytes, .. } = &mut *self.0;
         if let Some(node) = nodes.get_mut(&own) {
-            drop(old); // so that the block need not be copied
+            drop(old); // avoids a copy-on-write of the block
             let node = Arc::make_mut(node);
             *bytes -= node.bytes().len();
             node.delete(gone);
@@ -266,8 +269,8 @@ impl Stream {
         self.0.marks.first = first.unwrap_or_default();
     }
 
-    /// Deletes the oldest entries, and returns how many. With `whole` only whole blocks are deleted. `most` limits the
-    /// number of entries, unless it is 0.
+    /// Deletes the oldest entries and returns the number deleted. If `whole` is set, only whole blocks are
+    /// deleted. A non-zero `most` limits the number of entries deleted.
     pub fn trim(&mut self, trim: Trim, whole: bool, most: usize) -> usize {
         let before = self.len();
         while !matches!(trim, Trim::Len(wanted) if self.len() <= wanted)
@@ -301,8 +304,9 @@ impl Stream {
         before - self.len()
     }
 
-    /// The entries that [`Stream::trim`] would delete one by one, without those that `stays` names. Later ones take
-    /// their place if the stream is too long. No entry after `until` is among them.
+    /// Returns the entries that an exact [`Stream::trim`] would delete, excluding those that satisfy `stays`.
+    /// If the stream would remain too long, later entries are selected instead. Entries after `until` are
+    /// never selected.
     #[must_use]
     pub fn surplus(
         &self,
@@ -335,14 +339,14 @@ impl Stream {
         ids
     }
 
-    /// Whether an entry from `id` on may have been deleted individually.
+    /// Whether any entry at or after `id` may have been deleted explicitly.
     fn has_gaps_from(&self, id: StreamId) -> bool {
         let Marks { len, deleted, .. } = self.0.marks;
         len > 0 && deleted != StreamId::MIN && id <= deleted
     }
 
-    /// How many entries were added up to this ID, or `None` if that is not known. The count is as in Valkey 9; older
-    /// versions get it wrong.
+    /// The number of entries added up to `id`, or `None` if unknown. The result matches Valkey 9; older
+    /// versions compute it incorrectly.
     #[must_use]
     pub fn added_until(&self, id: StreamId) -> Option<u64> {
         let Marks { len, first, last, deleted, added } = self.0.marks;
@@ -381,7 +385,7 @@ impl Stream {
         }
     }
 
-    /// The groups by name.
+    /// Iterates over the groups in name order.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = (&[u8], &Group)> {
         self.0.groups.iter().map(|(name, group)| (&**name, group))
     }
@@ -392,7 +396,7 @@ impl Stream {
         self.0.groups.get(name)
     }
 
-    /// Adds a group. Returns whether the name was free.
+    /// Adds a group. Returns false if the name is already taken.
     pub fn add_group(&mut self, name: &[u8], group: Group) -> bool {
         let is_new = !self.0.groups.contains_key(name);
         if is_new {
@@ -422,7 +426,7 @@ impl Stream {
         "stream"
     }
 
-    /// About how many blocks of memory the stream has.
+    /// Approximate number of allocations that the stream owns.
     pub(super) fn blocks(&self) -> usize {
         self.nodes().len() + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
     }
@@ -438,7 +442,7 @@ impl Stream {
             + self.parted().map_or(0, size_of_val)
     }
 
-    /// Continues to compact the groups (part 0), the newest blocks (1) and the parts (2).
+    /// Resumes defragmenting the groups (`at.part` is 0), the newest blocks (1) and the chunks (2).
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         if *at == Within::default() {
             mover.boxed(&mut self.0);

@@ -1,43 +1,43 @@
-//! A block of entries. It has the same bytes as in Redis, so that snapshots need not convert it.
+//! A block of stream entries. The byte format is the same as in Redis, so snapshots need no conversion.
 //!
-//! A block is a listpack. Its first elements are the number of entries, the number of deleted ones, and the field names
-//! of the first entry. Then come the entries. Each has its flags, the difference between its ID and the block's, its
-//! field names unless they are those of the first entry, the values, and the number of its elements.
+//! A block is a listpack. It starts with a master entry that holds the live entry count, the deleted entry
+//! count, and the first entry's field names. Each following entry holds its flags, its ID as a delta from the
+//! block's ID, its field names (unless they match the master entry), its values, and its element count.
 //!
-//! Source: `streamAppendItem` of Redis.
+//! Source: `streamAppendItem` in Redis.
 
 use super::StreamId;
 use crate::keyspace::compaction::Mover;
 use crate::keyspace::value::listpack::{self, Packed};
 use crate::keyspace::value::{Limits, Text};
 
-/// Bytes before the first element: the length of the listpack, and the number of elements.
+/// Size of the listpack header, which holds the total length and the element count.
 const HEAD: usize = 6;
-/// The byte after the last element.
+/// The listpack terminator.
 const END: u8 = 0xff;
-/// The most bytes of a block.
+/// Maximum block size in bytes.
 const MOST: usize = 1 << 30;
 
-/// How many elements a block begins with, not counting the field names.
+/// Number of elements in the master entry, excluding the field names.
 const FIXED: usize = 4;
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 
-/// A block of entries that follow each other.
+/// A block of consecutive entries.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The whole listpack.
     bytes: Vec<u8>,
 }
 
-/// The first elements of a block.
+/// The master entry at the start of a block.
 #[derive(Clone, Copy, Debug)]
 struct Master<'a> {
     live: i64,
     deleted: i64,
     fields: usize,
-    /// The field names, and all that follows them.
+    /// The rest of the block, starting at the field names.
     names: &'a [u8],
     /// The offset of the first entry.
     entries: usize,
@@ -50,17 +50,17 @@ pub struct Entry<'a> {
     pub id: StreamId,
     /// The number of fields.
     pub len: usize,
-    /// The field names, if the entry shares those of the first entry.
+    /// The master entry's field names, if this entry shares them.
     names: Option<&'a [u8]>,
     /// The values. If the entry has its own field names, each value follows its name.
     values: &'a [u8],
     is_deleted: bool,
-    /// The offset of this entry, and that of the next one.
+    /// The offsets of this entry and the next.
     at: usize,
     end: usize,
 }
 
-/// Reads elements one after the other.
+/// Reads listpack elements sequentially.
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
@@ -88,7 +88,7 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// The number of elements of the entry.
+    /// The number of listpack elements that the entry occupies.
     fn elements(&self) -> usize {
         if self.names.is_some() { self.len + 4 } else { 2 * self.len + 5 }
     }
@@ -104,7 +104,8 @@ impl<'a> Entry<'a> {
 }
 
 impl Node {
-    /// A block for an entry with these fields. The entry itself is added later.
+    /// Creates an empty block whose master entry uses the names in `fields`. The entry itself must be pushed
+    /// separately.
     pub(super) fn new(fields: &[&[u8]]) -> Self {
         let mut node = Self { bytes: vec![0; HEAD] };
         listpack::push_number(&mut node.bytes, 0);
@@ -118,8 +119,8 @@ impl Node {
         node
     }
 
-    /// Checks and loads a block of a snapshot. `id` is the ID of the block. Also returns the last ID that was not
-    /// deleted.
+    /// Validates and loads a block from a snapshot. `id` is the block's ID. Also returns the ID of the last
+    /// live entry.
     pub(super) fn load(id: StreamId, bytes: Vec<u8>) -> Option<(Self, Option<StreamId>)> {
         let len = bytes.first_chunk().map(|len| u32::from_le_bytes(*len))?;
         if usize::try_from(len).ok()? != bytes.len() || bytes.last() != Some(&END) {
@@ -141,7 +142,7 @@ impl Node {
             at = entry.end;
             elements += entry.elements();
             if entry.is_deleted {
-                deleted += 1; // IDs may begin below it again
+                deleted += 1; // later entries may have lower IDs than a deleted one
                 continue;
             }
             if entry.id < id || last.is_some_and(|last| entry.id <= last) {
@@ -152,7 +153,7 @@ impl Node {
         }
         let is_whole = at + 1 == node.bytes.len() && node.start_of(master.entries).is_none();
         let is_right = is_whole && (live, deleted) == (master.live, master.deleted);
-        // The head may lack the number of elements, so it is computed again.
+        // The header's element count may be unset, so recompute it.
         if let Some([.., low, high]) = node.bytes.first_chunk_mut::<HEAD>() {
             [*low, *high] = [0, 0];
         }
@@ -160,7 +161,7 @@ impl Node {
         is_right.then_some((node, last))
     }
 
-    /// A block from the bytes that [`Node::bytes`] has returned.
+    /// Rebuilds a block from the output of [`Node::bytes`].
     pub(in crate::keyspace::value) fn stored(bytes: &[u8]) -> Self {
         Self { bytes: bytes.to_vec() }
     }
@@ -197,7 +198,7 @@ impl Node {
                 && count() >= i64::try_from(limits.stream_entries).unwrap_or(i64::MAX)
     }
 
-    /// Adds an entry behind the others. `id` is the ID of the block. `fields` holds names and values alternately.
+    /// Appends an entry. `id` is the block's ID, and `fields` holds alternating names and values.
     pub(super) fn push(&mut self, id: StreamId, entry: StreamId, fields: &[&[u8]]) {
         let Some(master) = self.master() else { return };
         let count = fields.len() / 2;
@@ -209,7 +210,7 @@ impl Node {
         let out = &mut self.bytes;
         out.pop();
         listpack::push_number(out, if same { SAME_FIELDS } else { 0 });
-        // As in Redis, a difference outside the range of signed numbers wraps around, both here and when it is read.
+        // As in Redis, a delta outside the signed range wraps around, both here and when it is decoded.
         listpack::push_number(out, entry.ms.wrapping_sub(id.ms) as i64);
         listpack::push_number(out, entry.seq.wrapping_sub(id.seq) as i64);
         let elements = if same {
@@ -239,13 +240,13 @@ impl Node {
                 *flags |= DELETED as u8;
             }
         }
-        // The new counts can take more or fewer bytes than before, which moves all entries. So this comes last.
+        // Update the counts last, because their encoded size may change and shift all entries.
         self.set_count(1, deleted + gone.len() as i64);
         self.set_count(0, live - gone.len() as i64);
         self.note_growth(0);
     }
 
-    /// Changes one of the first two elements.
+    /// Sets the live count (`index` 0) or the deleted count (1).
     fn set_count(&mut self, index: usize, count: i64) {
         let mut at = HEAD;
         for _ in 0..index {
@@ -262,7 +263,8 @@ impl Node {
         drop(self.bytes.splice(at..at + len, packed));
     }
 
-    /// Updates the length of the block, and adds `more` to the number of elements. The number is unknown from 65535 on.
+    /// Updates the length in the header and adds `more` to the element count. The count saturates at 65535,
+    /// which means unknown.
     fn note_growth(&mut self, more: usize) {
         let len = (self.bytes.len() as u32).to_le_bytes();
         if let Some([a, b, c, d, low, high]) = self.bytes.first_chunk_mut::<HEAD>() {
@@ -298,7 +300,7 @@ impl Node {
         self.entries_from(id, StreamId::MIN)
     }
 
-    /// Like [`Node::entries`], without those before `from`.
+    /// Like [`Node::entries`], but skips the entries before `from`.
     pub(super) fn entries_from(
         &self,
         id: StreamId,
@@ -314,8 +316,8 @@ impl Node {
         all.filter(|entry| !entry.is_deleted)
     }
 
-    /// An offset between the entries before `from` and the others; deleted ones may be on either side. The search begins at
-    /// the end whose ID is nearer, since most readers ask for the newest entries.
+    /// Returns an offset that separates the entries before `from` from the rest. Deleted entries may fall on
+    /// either side. Searches from the end whose ID is nearer, since most readers want the newest entries.
     fn seek(&self, id: StreamId, master: &Master<'_>, from: StreamId) -> usize {
         if from <= id {
             return master.entries;
@@ -351,13 +353,13 @@ impl Node {
         all.filter(|entry| !entry.is_deleted)
     }
 
-    /// The highest ID that the block ever had, even if that entry was deleted.
+    /// The ID of the last entry added to the block, even if it was deleted.
     pub(super) fn last(&self, id: StreamId) -> Option<StreamId> {
         let at = self.start_of(self.bytes.len() - 1)?;
         self.entry_at(id, &self.master()?, at).map(|entry| entry.id)
     }
 
-    /// The offset of the entry that ends at `end`. `None` before the first one.
+    /// Returns the offset of the entry that ends at `end`, or `None` if no entry precedes `end`.
     fn start_of(&self, end: usize) -> Option<usize> {
         let mut at = listpack::before_last(self.bytes.get(HEAD..end)?)? + HEAD;
         let (count, _) = listpack::first(self.bytes.get(at..)?)?;
@@ -378,7 +380,7 @@ impl Node {
         }
     }
 
-    /// What stays behind in the old place of a block that has moved.
+    /// An empty placeholder, left behind when a block is moved.
     pub(super) fn unused() -> Self {
         Self { bytes: Vec::new() }
     }

@@ -1,4 +1,5 @@
-//! The blocks of a stream, of which all but the newest may be in parts. Groups and their pending entries stay in memory.
+//! Tiering for streams. All blocks except the newest may be stored in chunks. Groups and their pending
+//! entries stay in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +8,11 @@ use super::{Body, Marks, NODE_BYTES, Node, Stream, StreamId};
 use crate::keyspace::tier::{Unreadable, checked};
 use crate::keyspace::value::parted::Parted;
 
-/// What a change of entries alters beside the parts.
+/// The non-chunked state that a change to entries can modify, saved for rollback.
 #[derive(Debug)]
 pub(in crate::keyspace) struct Newest(BTreeMap<StreamId, Arc<Node>>, Marks);
 
-/// An iterator with its length.
+/// An iterator with a known length.
 pub(super) struct Counted<I>(pub(super) I, pub(super) usize);
 
 impl<I: Iterator> Iterator for Counted<I> {
@@ -34,7 +35,7 @@ fn bytes_of(nodes: &BTreeMap<StreamId, Arc<Node>>) -> usize {
 }
 
 impl Body {
-    /// Moves the blocks that take no more entries into the parts, if there are any.
+    /// If the stream is chunked, moves its full blocks into the chunks.
     pub(super) fn retire_nodes(&mut self) {
         let Some(older) = &mut self.older else { return };
         while self.nodes.len() > 1
@@ -45,13 +46,13 @@ impl Body {
         }
     }
 
-    /// How many of the blocks in parts begin at this ID or before.
+    /// The number of chunked blocks that start at or before `id`.
     fn older_until(&self, older: &Parted, id: StreamId) -> usize {
         let is_newest = self.nodes.first_key_value().is_some_and(|(newest, _)| *newest <= id);
         if is_newest || id == StreamId::MAX { older.len() } else { older.nodes_until(id) }
     }
 
-    /// The blocks in parts that may have entries from `from` to `to`.
+    /// Iterates over the chunked blocks that may contain entries from `from` to `to`.
     #[inline]
     pub(super) fn older_nodes(
         &self,
@@ -67,7 +68,7 @@ impl Body {
         })
     }
 
-    /// The blocks in parts behind the one with this ID.
+    /// Iterates over the chunked blocks after block `id`.
     pub(super) fn older_after(&self, id: Option<StreamId>) -> impl Iterator<Item = (StreamId, &Node)> {
         let older = self.older.as_deref().into_iter();
         older.flat_map(move |older| older.nodes(id.map_or(0, |id| self.older_until(older, id))..older.len()))
@@ -100,7 +101,8 @@ impl Stream {
         self.0.older.as_deref_mut()
     }
 
-    /// Moves the older blocks into `parted`, which is empty. Returns a stream that only serves to free them.
+    /// Moves the older blocks into `parted`, which must be empty. Returns a stream that holds the original
+    /// blocks, for the caller to free.
     pub(in crate::keyspace::value) fn put_in_parts(&mut self, parted: Parted) -> Self {
         let old = Self(Box::new(Body { nodes: self.0.nodes.clone(), ..Body::default() }));
         self.0.older = Some(Box::new(parted));
@@ -108,7 +110,7 @@ impl Stream {
         old
     }
 
-    /// A valid stream with all that is not in parts.
+    /// Returns a valid stream that contains everything except the chunked blocks.
     pub(crate) fn without_parts(&self) -> Self {
         let Body { nodes, groups, marks, bytes, .. } = &*self.0;
         let marks = Marks { len: nodes.values().map(|node| node.live()).sum(), ..*marks };
@@ -121,7 +123,8 @@ impl Stream {
         }))
     }
 
-    /// The reverse of [`Stream::without_parts`]. `marks` has the length and the first ID of the whole stream.
+    /// The inverse of [`Stream::without_parts`]. The marks supply the length and first ID of the whole
+    /// stream.
     pub(in crate::keyspace::value) fn with_parts(
         mut self,
         parted: Parted,
@@ -141,8 +144,8 @@ impl Stream {
         (self.0.nodes, self.0.marks) = (nodes, marks);
     }
 
-    /// Reads all parts that the deletion of these entries needs. Returns whether they can be read. A change of groups is not taken
-    /// back, so it must not begin otherwise.
+    /// Reads all chunks needed to delete `ids`, and returns whether they are readable. Check this before
+    /// changing any group, because group changes cannot be rolled back.
     pub(crate) fn can_delete(&mut self, ids: &[StreamId]) -> bool {
         for id in ids {
             if self.parted().is_none_or(Parted::has_failed) {
@@ -154,10 +157,10 @@ impl Stream {
         !self.parted().is_some_and(Parted::has_failed)
     }
 
-    /// Runs `read`, and then lets go of the blocks that it has borrowed from parts.
+    /// Runs `read`, then releases the blocks that it borrowed from chunks.
     ///
     /// # Errors
-    /// If a part could not be read. The result of `read` lacks its entries then.
+    /// If a chunk could not be read, in which case `read` did not see its entries.
     pub fn read_checked<R>(&mut self, key: &[u8], read: impl FnOnce(&Self) -> R) -> Result<R, Unreadable> {
         let result = checked(key, self.parted(), || read(self));
         self.parted_mut().into_iter().for_each(Parted::release);

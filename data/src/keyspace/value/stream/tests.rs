@@ -42,7 +42,7 @@ fn a_block_has_no_more_entries_than_it_may() {
     assert!(stream.nodes().all(|(_, node)| node.live() <= most && node.bytes().len() < 5000));
 }
 
-/// The number of elements that a block declares, and the number that it has.
+/// Returns a block's declared and actual element counts.
 fn elements(block: &[u8]) -> (usize, usize) {
     let (mut rest, mut count) = (&block[6..], 0);
     while let Some((_, len)) = listpack::first(rest) {
@@ -58,7 +58,7 @@ fn a_block_says_how_many_elements_it_has_as_far_as_there_is_room() {
     node.push(id(1), id(2), &[b"b", b"1", b"c", b"2"]);
     node.delete(&node.entries(id(1)).take(1).map(Gone::from).collect::<Vec<_>>());
     assert_eq!(elements(node.bytes()), (5 + 5 + 9, 5 + 5 + 9));
-    // Blocks of earlier versions do not declare it.
+    // Blocks written by earlier versions leave the count unset.
     let mut unknown = node.bytes().to_vec();
     unknown[4..6].fill(0xff);
     let (loaded, _) = Node::load(id(1), unknown).unwrap();

@@ -1,7 +1,8 @@
-//! Chooses what leaves memory. A hand goes round the slots, and spares those that were used since it last came by.
+//! Selects chunks to spill. A clock hand sweeps over the slots and skips those used since its last visit.
 //!
-//! To drop the copy of a record costs nothing. To drop changes costs a new record, and most often a read of the old one. So changes
-//! collect until they have more memory than the copies, and then the largest go.
+//! Dropping a cached record is free. Flushing changes requires writing a new record, and usually reading the
+//! old one first. Changes therefore accumulate until they use more memory than the cached records, and then
+//! the largest are flushed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,46 +11,49 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::{Parts, STEP, Slot, Slots, Totals};
 use crate::keyspace::value::parted::block;
 
-/// The tag of the records of parts.
+/// The record tag for chunks.
 const TAG: u8 = 15;
-/// A single command makes room by itself when its parts take this part of the memory.
+/// A command spills chunks itself once it has brought 1/`COMMAND_PART` of the memory budget into memory.
 const COMMAND_PART: usize = 64;
-/// The most records that are read for new ones in a step, and for how many the disk is asked before that.
+/// Maximum number of records read and rewritten per step, and the readahead depth for those reads.
 const REWRITES: usize = 4;
 const AHEAD: usize = 16;
-/// Changes make way until the copies of records have this part of the memory, whatever that costs.
+/// Changes are flushed regardless of cost while cached records use less than 1/`CACHED_PART` as much memory
+/// as changes.
 const CACHED_PART: usize = 16;
-/// A record that is read pays for rewriting this part of its size in changes. So reads are hardly slowed by earlier writes.
+/// Reading a record earns flush credit of 1/`READ_CREDIT_PART` of its size, so that earlier writes barely
+/// slow down reads.
 const READ_CREDIT_PART: usize = 128;
-/// Changes of this size are worth a new record if that needs no read.
+/// Changes of at least this size are worth flushing if no disk read is needed.
 const WORTHWHILE: usize = 2048;
 
 #[derive(Debug, Default)]
 pub(super) struct Hand {
     pub(super) at: usize,
-    /// How many slots it has passed since it last freed anything.
+    /// Number of slots passed since memory was last freed.
     passed: usize,
-    /// The slots whose records the disk was asked for, so that they can get new ones.
+    /// Slots waiting to be rewritten, for which readahead has been started.
     due: VecDeque<usize>,
-    /// How many bytes of changes may go into new records. Those who need the memory earn that.
+    /// Bytes of changes that may be flushed. Credit is earned by the operations that consume memory.
     credit: usize,
 }
 
 impl Hand {
-    /// Notes that a slot has got these bytes.
+    /// Adds credit for a slot that has grown by the given numbers of bytes.
     pub(super) fn note_growth(&mut self, changes: usize, cached: usize, totals: Totals) {
         self.credit =
             (self.credit + 2 * changes + cached / READ_CREDIT_PART).min(totals.changes / CACHED_PART);
     }
 }
 
-/// What goes in one step.
+/// The spill policy for one step.
 #[derive(Clone, Copy, Debug)]
 struct Choice {
     may_write: bool,
-    /// Changes go, even if their records must be read, and copies of records stay.
+    /// Whether to flush changes, even if their records must be read first, instead of dropping cached
+    /// records.
     rewrites: bool,
-    /// Fewer bytes of changes stay.
+    /// Minimum size of the changes to flush, in bytes.
     least: usize,
 }
 
@@ -66,7 +70,8 @@ impl Choice {
 }
 
 impl Parts {
-    /// Within a command that uses many parts: lets as much leave memory as has come, and waits for the disk.
+    /// Called during a command that touches many chunks. Spills as much as the command has brought into
+    /// memory, blocking on the disk.
     pub(in crate::keyspace::value::parted) fn make_room(&self) {
         let (grown, most) = (self.grown.load(Relaxed), self.budget.load(Relaxed) / COMMAND_PART);
         if grown <= most {
@@ -81,8 +86,8 @@ impl Parts {
         }
     }
 
-    /// Lets up to about `wanted` bytes of idle parts leave memory; without `may_write` only copies of records. Returns how many did,
-    /// or `None` if no more can.
+    /// Spills up to about `wanted` bytes of idle chunks. Unless `may_write` is set, only cached records are
+    /// dropped. Returns the number of bytes freed, or `None` if nothing more can be spilled.
     pub(in crate::keyspace) fn spill(&self, wanted: usize, may_write: bool) -> Option<usize> {
         self.with(|slots| {
             let (before, totals) = (slots.resident(), slots.totals);
@@ -104,11 +109,11 @@ impl Parts {
         })
     }
 
-    /// Moves the hand to the next slot. Returns whether a record was read for a new one.
+    /// Advances the hand to the next slot. Returns whether a record was read in order to rewrite it.
     fn advance(&self, slots: &mut Slots, choice: Choice) -> bool {
         let hand = &mut slots.hand;
         (hand.at, hand.passed) = ((hand.at + 1) % slots.all.len(), hand.passed + 1);
-        // After two rounds in vain, everything goes that can.
+        // After two sweeps that freed nothing, spill everything possible.
         let (index, is_stuck) = (hand.at, hand.passed > 2 * slots.all.len());
         let Some(slot) = slots.all.get_mut(index) else { return false };
         let (own, was_used) = (slot.totals(), std::mem::take(&mut slot.is_used));
@@ -132,7 +137,8 @@ impl Parts {
         .is_some()
     }
 
-    /// `kv-tiering-all-cold`: lets everything leave memory, but for changes that are small beside their record.
+    /// Implements `kv-tiering-all-cold`: spills everything except changes that are small relative to their
+    /// record.
     pub(in crate::keyspace) fn spill_all(&self) {
         self.with(|slots| {
             for index in 0..slots.all.len() {
@@ -144,7 +150,8 @@ impl Parts {
         });
     }
 
-    /// Drops the copy of a record. With `writes` the changes go into a new record first, if the old one can be read.
+    /// Drops a cached record. If `writes` is set, first flushes the changes to a new record, provided that
+    /// the old record is readable.
     fn evict(&self, slot: &mut Slot, writes: bool) {
         if writes && let Some(record) = slot.missing() {
             slot.content.stored = self.store.read(record).ok().map(Arc::new);
