@@ -106,3 +106,53 @@ fn a_base_without_its_manifest_is_neither_deleted_nor_overwritten() {
     node.restart();
     assert!(fs::read_dir(&dir).unwrap().any(|file| fs::read(file.unwrap().path()).unwrap() == base));
 }
+
+/// Copies the files of a stopped node's AOF.
+fn copy_aof(node: &Process, from: &str, to: &str) {
+    fs::create_dir_all(path(node, to)).unwrap();
+    for file in fs::read_dir(path(node, from)).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), path(node, to).join(file.file_name())).unwrap();
+    }
+}
+
+#[test]
+fn tiered_values_survive_a_start_with_an_older_copy_or_the_aof_of_another_tiered_node() {
+    let mut node = Process::node(&[&TIERED[..], &DEFAULT_AOF].concat());
+    let mut other = Process::node(&[&TIERED[..], &DEFAULT_AOF].concat());
+    node.stop();
+    copy_aof(&node, "appendonlydir", "older");
+    node.restart();
+    write(&node, 0..KEYS, 0);
+    until_within_maxmemory(&node);
+    rewrite(&node);
+    (0..3).for_each(|_| rewrite(&other));
+    let before = digest(&node);
+    node.stop();
+    other.stop();
+    copy_aof(&node, "appendonlydir", "latest");
+    assert_refused(&mut node, &["--appenddirname", "latest"], "contains tiered values of the AOF");
+    for replacement in [path(&node, "older"), path(&other, "appendonlydir")] {
+        fs::remove_dir_all(path(&node, "appendonlydir")).unwrap();
+        fs::rename(replacement, path(&node, "appendonlydir")).unwrap();
+        assert_refused(&mut node, &DEFAULT_AOF, "contains tiered values of the AOF");
+    }
+    fs::remove_dir_all(path(&node, "appendonlydir")).unwrap();
+    node.restart_with(&["--appenddirname", "latest"]);
+    assert_eq!(digest(&node), before);
+}
+
+#[test]
+fn an_outdated_manifest_does_not_delete_newer_parts() {
+    let mut node = Process::node(&["--appendonly", "yes"]);
+    node.stop();
+    copy_aof(&node, "appendonlydir", "older");
+    node.restart();
+    node.run::<()>(&["SET", "key", "value"]).unwrap();
+    rewrite(&node);
+    node.stop();
+    let base = fs::read(path(&node, "appendonlydir/appendonly.aof.2.base.rdb")).unwrap();
+    copy_aof(&node, "older", "appendonlydir");
+    node.restart();
+    let mut files = fs::read_dir(path(&node, "appendonlydir")).unwrap();
+    assert!(files.any(|file| fs::read(file.unwrap().path()).unwrap() == base));
+}

@@ -87,16 +87,37 @@ impl AofLocation {
     pub(super) fn preserve_orphans(&self) -> io::Result<()> {
         for path in self.strays(&Manifest::default())? {
             if !fs::is_temporary(&path) && std::fs::metadata(&path)?.len() > 0 {
-                let renamed = path.with_added_extension(format!("orphaned-{:08x}", fastrand::u32(..)));
-                std::fs::rename(&path, &renamed)?;
-                crate::warning!(
-                    "No manifest lists {}; it was not loaded, and is now {}",
-                    path.display(),
-                    renamed.display()
-                );
+                preserve(&path)?;
             }
         }
         Ok(())
+    }
+
+    /// Deletes the files that the loaded manifest does not list. A later base together with a later incr file
+    /// means that the manifest may be an outdated copy, so those files are only renamed.
+    pub(super) fn remove_strays(&self, manifest: &Manifest) -> io::Result<()> {
+        let strays = self.strays(manifest).unwrap_or_default();
+        let later = |kind: &str, from: u64| -> Vec<&PathBuf> {
+            strays.iter().filter(|path| self.sequence_number(path, kind) >= Some(from)).collect()
+        };
+        let (bases, incrs) =
+            (later(".base.rdb", manifest.next_base_seq()), later(".incr.aof", manifest.next_incr_seq()));
+        if !bases.is_empty() && !incrs.is_empty() {
+            bases.iter().chain(&incrs).try_for_each(|path| preserve(path))?;
+        }
+        // Files that cannot be removed now are removed at the next start.
+        strays.iter().for_each(|stray| drop(std::fs::remove_file(stray)));
+        Ok(())
+    }
+
+    fn sequence_number(&self, path: &Path, suffix: &str) -> Option<u64> {
+        path.file_name()?
+            .to_str()?
+            .strip_prefix(&self.name)?
+            .strip_prefix('.')?
+            .strip_suffix(suffix)?
+            .parse()
+            .ok()
     }
 
     /// Whether this is the name of a base or an incr file.
@@ -105,4 +126,16 @@ impl AofLocation {
         let Some((seq, kind)) = rest.and_then(|rest| rest.split_once('.')) else { return false };
         seq.bytes().all(|byte| byte.is_ascii_digit()) && matches!(kind, "base.rdb" | "base.aof" | "incr.aof")
     }
+}
+
+/// Gives an AOF part a name that is never overwritten or cleaned up.
+fn preserve(path: &Path) -> io::Result<()> {
+    let renamed = path.with_added_extension(format!("orphaned-{:08x}", fastrand::u32(..)));
+    std::fs::rename(path, &renamed)?;
+    crate::warning!(
+        "No manifest lists {}; it was not loaded, and is now {}",
+        path.display(),
+        renamed.display()
+    );
+    Ok(())
 }

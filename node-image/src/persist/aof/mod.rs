@@ -184,9 +184,9 @@ impl Aof {
         if !aof.manifest_stands() {
             publish(&aof.location, &aof.manifest)?;
         }
-        // Files that cannot be removed now are removed at the next start.
-        let strays = aof.location.strays(&aof.manifest).unwrap_or_default();
-        strays.iter().for_each(|stray| drop(std::fs::remove_file(stray)));
+        aof.location
+            .remove_strays(&aof.manifest)
+            .map_err(|source| AofError::io("rename files in", aof.location.dir(), source))?;
         Ok(aof)
     }
 

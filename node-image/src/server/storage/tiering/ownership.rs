@@ -36,7 +36,9 @@ impl Ownership {
             Ok(()) if has_aof => values.claim(),
             Ok(()) => self.release(&values),
             // The AOF may have been renamed, or written by a release that records no owner.
-            Err(error) if loads_aof && has_aof => self.unconfirmed = Some((error, self.store.space().kept)),
+            Err(error) if loads_aof && has_aof && !error.is_certain => {
+                self.unconfirmed = Some((error, self.store.space().kept))
+            }
             Err(error) => return Err(error),
         }
         Ok(())
