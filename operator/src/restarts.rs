@@ -1,6 +1,6 @@
 //! The annotation that records which restarts of shards have been checked for data loss, and how many have
-//! lost data. With it, a loss is reported once even if the operator is replaced, or if no node remembers
-//! the shard.
+//! lost data. With it, a loss is reported at least once even if the operator is replaced, or if no node
+//! remembers the shard.
 
 use std::collections::BTreeMap;
 

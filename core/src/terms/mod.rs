@@ -91,6 +91,13 @@ pub enum DataLoss {
     Unknown,
 }
 
+impl DataLoss {
+    #[must_use]
+    pub fn exactly(bytes: u64) -> Self {
+        if bytes == 0 { Self::None } else { Self::Bytes(bytes) }
+    }
+}
+
 /// The known terms of a shard, in the order of their epochs. There may be gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TermHistory(Vec<Term>);
@@ -175,10 +182,7 @@ impl TermHistory {
             Some(_) if is_empty_start => DataLoss::All,
             // Offsets are comparable only within one master's stream.
             Some((first_epoch, end)) if (first_epoch..=end.epoch).contains(&start.epoch) => {
-                match end.offset.saturating_sub(start.offset) {
-                    0 => DataLoss::None,
-                    bytes => DataLoss::Bytes(bytes),
-                }
+                DataLoss::exactly(end.offset.saturating_sub(start.offset))
             }
             // With a barrier, the node has loaded files, and the shard may really have had no keys.
             None if is_empty_start && start.epoch == Epoch(0) => DataLoss::All,

@@ -11,16 +11,25 @@ use crate::shard::ShardConfig;
 /// How long an unresponsive former master is awaited, because it may be able to prove that nothing was lost.
 const PROOF_TIMEOUT_MS: u64 = 5000;
 
-/// The epoch and start time of the last restart that was checked. The operator stores it for its successors.
-///
-/// Until a master has reported a term, there is no start time, and the epoch is the first in which the shard
-/// was seen with slots. Restarts up to that epoch, such as the bootstrap, are not reported.
+/// How far a shard has been checked for restarts. The operator stores it for its successors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint(Epoch, Option<u64>);
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub enum Checkpoint {
+    /// The shard was first seen with slots in this epoch, and no master has reported a term yet. Restarts up
+    /// to this epoch, such as the bootstrap, are not reported.
+    FirstSeen(Epoch),
+    /// The last restart that was checked. The start time distinguishes terms that reuse an epoch.
+    Restart { epoch: Epoch, started_ms: u64 },
+}
 
 impl Checkpoint {
     fn of(term: &Term) -> Self {
-        Self(term.epoch, Some(term.started_ms))
+        Self::Restart { epoch: term.epoch, started_ms: term.started_ms }
+    }
+
+    fn epoch(self) -> Epoch {
+        let (Self::FirstSeen(epoch) | Self::Restart { epoch, .. }) = self;
+        epoch
     }
 }
 
@@ -49,7 +58,7 @@ impl RestartMonitor {
     /// Continues from what an earlier operator has stored.
     #[must_use]
     pub fn resume(checkpoint: Option<Checkpoint>, status_epoch: Option<Epoch>) -> Self {
-        let checkpoint = checkpoint.or(status_epoch.map(|epoch| Checkpoint(epoch, None)));
+        let checkpoint = checkpoint.or(status_epoch.map(Checkpoint::FirstSeen));
         Self { checkpoint, status_epoch, last_seen: None }
     }
 
@@ -69,7 +78,7 @@ impl RestartMonitor {
         // A shard that follows a source gets its data from there again.
         let owns_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
         if owns_data {
-            self.checkpoint.get_or_insert(Checkpoint(config.epoch, None));
+            self.checkpoint.get_or_insert(Checkpoint::FirstSeen(config.epoch));
         }
         let is_master = |report: &&NodeReport| {
             report.id == config.master
@@ -80,13 +89,14 @@ impl RestartMonitor {
             return Vec::new();
         };
         let terms: Vec<_> = history.between(Epoch(0), config.epoch).collect();
-        if let Some(Checkpoint(epoch, None)) = self.checkpoint
+        if let Some(Checkpoint::FirstSeen(epoch)) = self.checkpoint
             && terms.last().is_some_and(|term| term.master == master.name)
         {
             // If the epoch has decreased, all of these terms are newer than the checkpoint.
             let last =
                 terms.iter().rfind(|term| term.is_restart && (term.epoch..=config.epoch).contains(&epoch));
-            self.checkpoint = Some(last.map_or(Checkpoint(epoch, Some(0)), |term| Checkpoint::of(term)));
+            self.checkpoint =
+                Some(last.map_or(Checkpoint::Restart { epoch, started_ms: 0 }, |term| Checkpoint::of(term)));
         }
         let mut restarts = Vec::new();
         for term in self.unchecked(&terms) {
@@ -105,7 +115,7 @@ impl RestartMonitor {
     }
 
     fn unchecked<'a>(&self, terms: &[&'a Term]) -> Vec<&'a Term> {
-        let Some(checkpoint @ Checkpoint(epoch, Some(started_ms))) = self.checkpoint else {
+        let Some(checkpoint @ Checkpoint::Restart { epoch, started_ms }) = self.checkpoint else {
             return Vec::new();
         };
         // Nodes that have lost their directories, or got older ones back, use earlier epochs again.
@@ -121,7 +131,7 @@ impl RestartMonitor {
     /// older ones.
     fn assess(&self, term: &Term, history: &TermHistory) -> Restart {
         let (start, end) = (term.start, history.ended_before(term).map(|(_, end)| end));
-        let known_epoch = self.last_seen.map(|seen| seen.epoch).max(self.checkpoint.map(|known| known.0));
+        let known_epoch = self.last_seen.map(|seen| seen.epoch).max(self.checkpoint.map(Checkpoint::epoch));
         let known_epoch = known_epoch.max(self.status_epoch.filter(|epoch| *epoch < term.epoch));
         // A higher offset alone proves nothing, because the stream also carries heartbeats.
         let reached = end.unwrap_or(start);
@@ -133,6 +143,7 @@ impl RestartMonitor {
             _ if Some(reached.epoch) < known_epoch => DataLoss::Unknown,
             (loss, _) => loss,
         };
+        let end = end.filter(|end| Some(end.epoch) >= known_epoch);
         let keys_before = missing.or(end).or(self.last_seen).map(|position| position.keys);
         Restart { term: term.clone(), loss, keys_before, reuses_epoch: Some(term.epoch) <= known_epoch }
     }

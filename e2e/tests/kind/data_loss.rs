@@ -27,8 +27,14 @@ async fn expect_losses_and_write(kind: &Kind, count: usize) -> Result<()> {
         let metrics = operator.page(8080, "/metrics").await?;
         let warnings = ListParams::default().fields("reason=DataLost,type=Warning");
         let events = kind.api::<Event>().list(&warnings).await?.items;
-        let is_reported = metrics.contains(&sample) && events.len() == count;
-        Ok(if is_reported { Ok(()) } else { Err(format!("{events:?}\n{metrics}")) })
+        // Events with the same message are merged into one series.
+        let warnings: i32 = events
+            .iter()
+            .map(|event| event.series.as_ref().and_then(|series| series.count).unwrap_or(1))
+            .sum();
+        let is_reported = metrics.contains(&sample) && usize::try_from(warnings) == Ok(count);
+        let samples: Vec<_> = metrics.lines().filter(|line| line.contains(&labels)).collect();
+        Ok(if is_reported { Ok(()) } else { Err(format!("{warnings} warnings, {samples:?}")) })
     })
     .await?;
     let object = kind.kvclusters().get("shop").await?;

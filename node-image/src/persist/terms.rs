@@ -16,12 +16,8 @@ use crate::warning;
 const FILE: &str = "terms.json";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
 struct Stored {
     terms: TermHistory,
-    /// This node's current term, if every write is synced to the AOF before it is acknowledged. The AOF then
-    /// shows where the term ended, even after a crash.
-    synced_term: Option<Epoch>,
 }
 
 #[derive(Debug, Default)]
@@ -30,8 +26,6 @@ pub(crate) struct TermLog {
     stored: Stored,
     /// The term in which this process is the master.
     current: Option<Epoch>,
-    /// The offset from which each write of the current term is synced.
-    syncs_from: Option<u64>,
 }
 
 impl TermLog {
@@ -40,18 +34,14 @@ impl TermLog {
         Self { path: dir.join(FILE), ..Self::default() }
     }
 
-    /// Reads the history. `aof_end` is the end of the loaded AOF, if this node was the master when it stopped.
-    pub(crate) fn open(dir: &Path, aof_end: Option<Position>) -> Self {
+    /// Reads the stored history.
+    pub(crate) fn open(dir: &Path) -> Self {
         let mut log = Self::new(dir);
         match read(&log.path) {
             Ok(stored) => log.stored = stored,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => warning!("Ignoring {}: {error}", log.path.display()),
         }
-        if let Some((term, end)) = log.stored.synced_term.zip(aof_end) {
-            log.stored.terms.end(term, end);
-        }
-        log.revoke_synced_term();
         log
     }
 
@@ -75,7 +65,6 @@ impl TermLog {
     pub(crate) fn end(&mut self, position: Position, sync: bool) {
         let Some(term) = self.current.take() else { return };
         self.stored.terms.end(term, position);
-        (self.stored.synced_term, self.syncs_from) = (None, None);
         self.save(sync);
     }
 
@@ -85,34 +74,15 @@ impl TermLog {
         }
     }
 
-    /// Tracks whether the AOF has every acknowledged write. `synced` is its synced offset under `appendfsync
-    /// always`, and `None` with any other setting. `offset` is the end of the replication stream.
-    pub(crate) fn track_fsync(&mut self, synced: Option<u64>, offset: u64) {
-        let Some(synced) = synced.filter(|_| self.is_in_term()) else {
-            self.syncs_from = None;
-            return self.revoke_synced_term();
-        };
-        if self.stored.synced_term.is_none() && synced >= *self.syncs_from.get_or_insert(offset) {
-            self.stored.synced_term = self.current;
-            self.save(true);
-        }
-    }
-
-    fn revoke_synced_term(&mut self) {
-        if self.stored.synced_term.take().is_some() && !self.save(true) {
-            // The outdated file would vouch for an AOF that may lack writes.
-            let _ = std::fs::remove_file(&self.path);
-        }
-    }
-
-    /// Returns whether the file was written.
-    fn save(&self, sync: bool) -> bool {
+    fn save(&self, sync: bool) {
         let write = || -> io::Result<()> {
             let mut file = NewFile::create(&self.path)?;
             file.write(checksum::seal(&serde_json::to_string(&self.stored)?).as_bytes())?;
             if sync { file.commit() } else { file.publish() }
         };
-        write().inspect_err(|error| warning!("Cannot write {}: {error}", self.path.display())).is_ok()
+        if let Err(error) = write() {
+            warning!("Cannot write {}: {error}", self.path.display());
+        }
     }
 }
 

@@ -96,7 +96,6 @@ impl Server {
         self.tend_persistence();
         self.tend_users();
         self.routing.tend(self.clock.instant);
-        self.track_term_fsync();
         match self.ending {
             Ending::Leaving { leave, save } => self.leave_if_done(leave, save),
             Ending::Draining(_) => self.end_if_drained(),

@@ -16,7 +16,7 @@ fn start(replicas: usize, rest: &str) -> Cluster {
     let cluster = Cluster::ready(&format!(
         "{{shards: 1, replicasPerShard: {replicas}, proxy: {{replicas: 0}}, {rest}}}"
     ));
-    cluster.wait_for("the shard is recorded", |status| record(status)["checked"]["0"][1].is_u64());
+    cluster.wait_for("the shard is recorded", |status| record(status)["checked"]["0"]["restart"].is_object());
     cluster
 }
 
@@ -213,14 +213,18 @@ fn a_restart_from_disk_is_reported_unless_the_files_are_provably_complete() {
 }
 
 #[test]
-fn a_crash_with_appendfsync_always_loses_nothing() {
+fn a_crash_that_truncates_the_aof_is_reported_even_with_appendfsync_always() {
     let mut cluster = start(0, "storage: {volume: {size: 1Gi}}, config: {appendfsync: always}");
-    let terms = cluster.dir().join("nodes/shop-0-0/data/terms.json");
-    eventually("the node has recorded its fsync policy", || {
-        (!std::fs::read_to_string(&terms).ok()?.contains(r#""syncedTerm":null"#)).then_some(())
+    write(&cluster, 0, 0);
+    let aof = cluster.dir().join("nodes/shop-0-0/data/appendonlydir/appendonly.aof.1.incr.aof");
+    let truncated = std::fs::read(&aof).unwrap();
+    let losses = restart_from_disk(&mut cluster, |cluster| {
+        cluster.kill_up();
+        Node::all(cluster, 0)[0].kill();
+        std::fs::write(&aof, truncated).unwrap();
+        cluster.up();
     });
-    assert_eq!(restart_from_disk(&mut cluster, crash), Value::Null);
-    assert_eq!(keys(&cluster), 1);
+    assert_eq!((keys(&cluster), losses["unknown"]["count"].as_u64()), (1, Some(1)), "{losses}");
 }
 
 #[test]
@@ -232,4 +236,31 @@ fn a_restart_from_an_outdated_snapshot_is_a_partial_loss() {
     let losses = restart_from_disk(&mut cluster, |cluster| signal(cluster.pid("shop-0-0"), "TERM"));
     assert_eq!((keys(&cluster), losses["partial"]["count"].as_u64()), (1, Some(1)), "{losses}");
     assert_eq!(cluster.receipts()[0]["lost"], "Discarded");
+}
+
+#[test]
+fn every_failover_gets_a_receipt_even_if_the_operator_missed_several() {
+    let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
+    write(&cluster, 0, 2);
+    let nodes = Node::all(&cluster, 2);
+    cluster.kill_up();
+    let is_replicated_master = |node: &&Node| {
+        try_connect(node.port).is_some_and(|mut connection| {
+            redis::pipe().incr(1, 1).ignore().cmd("WAIT").arg(2).arg(1000).query(&mut connection).ok()
+                == Some((2,))
+        })
+    };
+    let mut killed = Vec::new();
+    for _ in 0..2 {
+        let old = eventually("a master with both replicas", || nodes.iter().find(is_replicated_master));
+        old.kill();
+        until_nodes_elect(&nodes);
+        restarted.push(old.restart());
+        killed.insert(0, old.name.clone());
+    }
+    cluster.up();
+    eventually("a receipt for each failover", || {
+        let receipts = cluster.receipts();
+        receipts.as_array()?.iter().map(|receipt| &receipt["from"]).eq(&killed).then_some(())
+    });
 }

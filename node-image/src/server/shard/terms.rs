@@ -4,21 +4,15 @@ use kv_core::control::DataState;
 use kv_core::shard::Role;
 use kv_core::terms::{Position, Predecessor, Term};
 
-use crate::persist::aof::FsyncPolicy;
 use crate::persist::terms::TermLog;
 use crate::server::Server;
 
 impl Server {
-    /// Reads the term history. The data must have been loaded.
+    /// Reads the term history.
     pub(in crate::server) fn open_terms(&mut self) {
-        let (dir, loaded) = (self.config.dir(), self.position_at(self.log.offset()));
-        self.shard.terms = match self.routing.config() {
-            None => TermLog::new(&dir),
-            Some(config) => {
-                let was_master = config.master == self.routing.id() && loaded.epoch == config.epoch;
-                TermLog::open(&dir, (was_master && self.storage.has_loaded_aof()).then_some(loaded))
-            }
-        };
+        let dir = self.config.dir();
+        self.shard.terms =
+            if self.routing.config().is_some() { TermLog::open(&dir) } else { TermLog::new(&dir) };
     }
 
     /// Call this after accepting a config, and before the new role changes the data or its state.
@@ -45,13 +39,6 @@ impl Server {
     /// See [`TermLog::end`].
     pub(in crate::server) fn end_term(&mut self, sync: bool) {
         self.shard.terms.end(self.position_at(self.log.data_offset()), sync);
-    }
-
-    /// Call this periodically, and whenever the AOF settings have changed.
-    pub(in crate::server) fn track_term_fsync(&mut self) {
-        let file = self.log.file();
-        let synced = file.synced().filter(|_| file.policy() == FsyncPolicy::Always && !file.is_first());
-        self.shard.terms.track_fsync(synced, self.log.offset());
     }
 
     fn position_at(&self, offset: u64) -> Position {

@@ -200,7 +200,6 @@ impl Server {
             loaded.commands
         );
         self.storage.restored_db = db;
-        self.storage.has_loaded_aof = true;
         self.log.restore(loaded.replid.clone(), loaded.offset);
         self.routing.restore_write_epoch(loaded.write_epoch);
         let aof = Aof::resume(location, policy, loaded)?;

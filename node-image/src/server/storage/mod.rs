@@ -28,7 +28,6 @@ pub(crate) struct Storage {
     loading: Option<Loading>,
     /// The database that was selected in the stream when the loaded snapshot was made.
     restored_db: usize,
-    has_loaded_aof: bool,
     /// Which file was damaged at the start, and what became of the files.
     damage: Option<String>,
     /// Whether the process puts all data on the disk when it ends, whatever the directives say.
@@ -52,7 +51,6 @@ impl Storage {
             persistence: Persistence::new(config, clock.unix_ms),
             loading: None,
             restored_db: 0,
-            has_loaded_aof: false,
             damage: None,
             persists_at_end: false,
             has_snapshot_for_hibernation: false,
@@ -79,11 +77,6 @@ impl Storage {
     #[inline]
     pub(crate) fn loading(&self) -> Option<Loading> {
         self.loading
-    }
-
-    /// Whether the data came from an AOF, as opposed to a snapshot or no file.
-    pub(super) fn has_loaded_aof(&self) -> bool {
-        self.has_loaded_aof
     }
 
     /// `None` unless the node has, or may have, values on disk.

@@ -451,7 +451,6 @@ impl Server {
             None if on && !waits => self.enable_aof(),
             None => {}
         }
-        self.track_term_fsync();
     }
 
     /// Called after a transaction. Turns the append-only file on or off, if one of its commands has asked for that.

@@ -11,6 +11,10 @@ use kv_core::shard::ShardConfig;
 
 use crate::crd::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
 
+/// The reason and message for an election that left no record.
+pub(super) const ELECTED_BY_OTHERS: (&str, &str) =
+    ("ElectedByOthers", "the nodes or a previous operator changed the master");
+
 /// A change of master that is under way, or that others have made.
 #[derive(Debug)]
 pub struct Draft {
@@ -61,8 +65,8 @@ impl Draft {
 
     /// A change that others have made without a record, and that is noticed now.
     pub fn of_others(detected: MicroTime) -> Self {
-        let message = "the nodes, or an operator before this one, changed the master".to_owned();
-        Self::new(Cause { planned: None, code: "ElectedByOthers".to_owned(), message }, detected)
+        let (code, message) = ELECTED_BY_OTHERS;
+        Self::new(Cause { planned: None, code: code.to_owned(), message: message.to_owned() }, detected)
     }
 
     /// A shard that is founded again under this epoch, because no node has data or knows of the shard. `last_served` is

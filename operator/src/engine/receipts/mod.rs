@@ -19,6 +19,7 @@ use crate::restarts::{Extent, LossCount, Record};
 use draft::Draft;
 
 mod draft;
+mod missed;
 mod restarts;
 mod returned;
 #[cfg(test)]
@@ -56,6 +57,9 @@ struct Shard {
     deposed: Option<(u64, String)>,
     /// The epoch of the last master that this operator proposed.
     proposed: Option<Epoch>,
+    /// Ranges of epochs (exclusive, inclusive) that no receipt covers, and that have yet to be looked up in the
+    /// term history.
+    unexplained: Vec<(Epoch, Epoch)>,
     monitor: RestartMonitor,
 }
 
@@ -142,10 +146,13 @@ impl Receipts {
             news.extend(over.map(News::Changed));
             if let Some(receipt) = made {
                 // Nodes of earlier releases keep no term history, so only the election shows their loss.
-                if receipt.lost == Lost::All && lacks_history(config, seen, &history) {
+                if receipt.lost == Lost::All && history.is_empty() && master_has_accepted(config, seen) {
                     news.extend(self.count_loss(receipt.clone(), None, &now));
                 }
                 self.keep(0, receipt);
+            }
+            if master_has_accepted(config, seen) {
+                news.extend(self.report_missed(shard.index, &history, &now).into_iter().map(News::Changed));
             }
             for restart in &restarts {
                 news.extend(self.report_restart(shard.index, restart, &history, &now));
@@ -193,6 +200,9 @@ impl Shard {
             return (None, None);
         };
         let known = self.master.replace((name.clone(), config.epoch.0));
+        let known_epoch = known.as_ref().map(|(_, epoch)| Epoch(*epoch));
+        // Clients do not notice a failover in a shard without slots, such as one that is being removed.
+        let has_slots = !config.slots.is_empty() || !config.given.is_empty();
         let made = match known {
             Some((from, before))
                 if (from != name || self.keys > 0 && self.is_founded_anew()) && before < config.epoch.0 =>
@@ -206,8 +216,7 @@ impl Shard {
                     last_served,
                     now,
                 );
-                // No client misses the master of a shard without slots, for instance of a shard that is removed.
-                (!config.slots.is_empty() || !config.given.is_empty()).then_some(receipt)
+                has_slots.then_some(receipt)
             }
             // An older config than the known one changes nothing.
             Some(known) if known.1 > config.epoch.0 => {
@@ -216,6 +225,9 @@ impl Shard {
             }
             _ => None,
         };
+        let until = made.as_ref().map_or(config.epoch, |receipt| Epoch(receipt.epoch_before));
+        self.unexplained
+            .extend(known_epoch.filter(|known| has_slots && *known < until).map(|known| (known, until)));
         let over = made.as_ref().and_then(|receipt| self.open.replace(receipt.clone()));
         self.note(plan, config, seen, served(&name), now);
         (made, over)
@@ -301,11 +313,10 @@ impl Shard {
     }
 }
 
-/// Whether the master has accepted this config without recording a term.
-fn lacks_history(config: &ShardConfig, seen: &ShardObserved, history: &TermHistory) -> bool {
+/// Whether the master has accepted this configuration, and has therefore reported its term.
+fn master_has_accepted(config: &ShardConfig, seen: &ShardObserved) -> bool {
     let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
-    history.is_empty()
-        && reports.any(|report| report.id == config.master && report.config.as_ref() == Some(config))
+    reports.any(|report| report.id == config.master && report.config.as_ref() == Some(config))
 }
 
 fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {

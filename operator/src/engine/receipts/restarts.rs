@@ -3,7 +3,8 @@
 use kv_core::id::Epoch;
 use kv_core::terms::{DataLoss, Restart, TermHistory};
 
-use super::{News, Receipts, draft};
+use super::missed::receipt_of_term;
+use super::{News, Receipts};
 use crate::crd::{Lost, Proposer, Receipt, ReceiptKind};
 use crate::object::MicroTime;
 use crate::restarts::{Extent, Record};
@@ -45,12 +46,7 @@ impl Receipts {
                 let by =
                     if state.proposed == Some(term.epoch) { Proposer::Operator } else { Proposer::Others };
                 let receipt = new_receipt(shard, restart, by, now);
-                // An election after this restart may have its receipt already.
-                let is_later = |other: &Receipt| {
-                    other.shard == shard && history.between(term.epoch, Epoch(other.epoch)).next().is_some()
-                };
-                let latest = self.kept.first().filter(|other| is_later(other));
-                self.keep(usize::from(latest.is_some()), receipt.clone());
+                self.keep_in_order(receipt.clone(), history);
                 receipt
             }
         };
@@ -82,31 +78,10 @@ pub(super) fn receipt_fields(loss: DataLoss) -> (Lost, Option<u64>) {
 }
 
 fn new_receipt(shard: u16, Restart { term, loss, .. }: &Restart, by: Proposer, now: &MicroTime) -> Receipt {
-    let (lost, discarded_bytes) = receipt_fields(*loss);
-    let (reason, message) = match lost {
-        Lost::All => ("FoundingAnew", "no node had the shard's data after a restart"),
+    let (reason, message) = match loss {
+        DataLoss::All => ("FoundingAnew", "no node had the shard's data after a restart"),
         _ => ("RestartedFromDisk", "no node had the shard's data in memory, so it was loaded from disk"),
     };
-    let started = draft::time(term.started_ms);
-    Receipt {
-        shard,
-        from: term.predecessor.as_ref().map_or(&term.master, |before| &before.master).clone(),
-        to: term.master.clone(),
-        kind: ReceiptKind::Unplanned,
-        reason: reason.to_owned(),
-        message: message.to_owned(),
-        by,
-        node: None,
-        epoch_before: term.predecessor.as_ref().map_or(0, |before| before.epoch.0),
-        epoch: term.epoch.0,
-        last_served: None,
-        detected: started.clone().unwrap_or_else(|| now.clone()),
-        promised: None,
-        accepted: started,
-        served: None,
-        interruption: None,
-        candidates: Vec::new(),
-        lost,
-        discarded_bytes,
-    }
+    let (reason, message) = (reason.to_owned(), message.to_owned());
+    Receipt { kind: ReceiptKind::Unplanned, reason, message, by, ..receipt_of_term(shard, term, *loss, now) }
 }

@@ -59,9 +59,8 @@ fn loss(
         return None; // restarts are assessed separately, with more evidence
     }
     let proven = history.bytes_lost_between(Epoch(receipt.epoch_before), Epoch(receipt.epoch));
-    let exactly = |bytes| if bytes == 0 { DataLoss::None } else { DataLoss::Bytes(bytes) };
     if let Some(bytes) = proven.filter(|_| terms.last().is_some_and(|term| term.master == receipt.to)) {
-        return Some(exactly(bytes));
+        return Some(DataLoss::exactly(bytes));
     }
     let is_latest = history.between(Epoch(receipt.epoch), discarded.epoch).next().is_none();
     let bytes = discarded
@@ -69,7 +68,7 @@ fn loss(
         .filter(|_| is_latest && report(&receipt.to).is_some_and(|new| new.id == discarded.master))?;
     // A restarted node can count only what it has found in its files.
     if run_id == Some(&old.run_id) && terms.len() <= 1 {
-        Some(exactly(bytes))
+        Some(DataLoss::exactly(bytes))
     } else {
         (bytes > 0).then_some(DataLoss::AtLeast(bytes))
     }
