@@ -268,7 +268,7 @@ mod tests {
         assert_eq!(name(None, &[made("manual-19700101-000000")]).unwrap(), "manual-19700101-000000-2");
         assert_eq!(
             name(Some("a"), &[made("a")]).unwrap_err(),
-            "there is a backup a already, of 1970-01-01T00:00:01.5Z"
+            "backup a already exists (taken at 1970-01-01T00:00:01.5Z)"
         );
     }
 
@@ -298,7 +298,7 @@ mod tests {
     async fn a_backup_that_keeps_failing_is_given_up_with_its_cause() {
         let (store, backup) = (Full::default(), Backup { backup: Some("a".into()), output: Format::Table });
         let error = backup.run(&store).await.unwrap_err();
-        assert_eq!(error.to_string(), "backup a has failed: the store is full");
+        assert_eq!(error.to_string(), "backup a failed: the store is full");
         assert!(store.0.lock().unwrap().is_empty());
     }
 }

@@ -98,11 +98,11 @@ mod tests {
             acknowledged: 90,
             lost: 2,
             passed: false,
-            problems: vec!["2 writes are lost that were acknowledged under Quorum".into()],
+            problems: vec!["2 writes acknowledged under Quorum were lost".into()],
         };
         let expected = "\
-FAIL  shard 1  kill     a-1-0 -> a-1-1: no writes for 412 ms, as specified again after 2.1 s; 2 of 90 acknowledged writes lost
-      2 writes are lost that were acknowledged under Quorum";
+FAIL  shard 1  kill     a-1-0 -> a-1-1: no writes for 412 ms, fully recovered after 2.1 s; 2 of 90 acknowledged writes lost
+      2 writes acknowledged under Quorum were lost";
         assert_eq!(text(&outcome), expected);
     }
 }

@@ -374,7 +374,7 @@ mod tests {
         assert!(shown(3).contains("Ready"));
         let changed = shown(4);
         assert!(changed.contains("Progressing") && !changed.contains("Ready"), "{changed}");
-        assert!(changed.contains("not in force yet"), "{changed}");
+        assert!(changed.contains("has not taken effect yet"), "{changed}");
     }
 
     #[test]
@@ -443,7 +443,7 @@ shop-proxy:6379: 1/2 ready
         let cluster = cluster(100, json!({ "shards": shards }));
         let summed_up = text(&cluster, &NodeColumns::default(), false);
         assert!(summed_up.contains("shop-70-1") && !summed_up.contains("shop-7-1"), "{summed_up}");
-        assert!(summed_up.ends_with("99 shards are as they should be; --all shows them"), "{summed_up}");
+        assert!(summed_up.ends_with("99 shards are healthy; --all shows them"), "{summed_up}");
         assert_eq!(text(&cluster, &NodeColumns::default(), true).lines().count(), 2 + 2 + 300);
     }
 

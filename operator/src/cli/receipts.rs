@@ -107,12 +107,12 @@ mod tests {
         let expected = "\
 shard 0: a-0-0 -> a-0-1, epoch 1 -> 18
   MasterExited: the master a-0-0 has exited (unplanned; proposed by the operator)
-  2026-01-01T00:00:00.000Z      +0 ms  old master last seen to take writes
+  2026-01-01T00:00:00.000Z      +0 ms  old master last seen accepting writes
   2026-01-01T00:00:00.210Z    +210 ms  detected
   2026-01-01T00:00:00.230Z    +230 ms  promised
   2026-01-01T00:00:00.250Z    +250 ms  accepted
-  2026-01-01T00:00:00.412Z    +412 ms  new master takes writes
-  writes were refused or held for 412ms at most
+  2026-01-01T00:00:00.412Z    +412 ms  new master accepts writes
+  writes were paused or rejected for at most 412ms
   at least 37 bytes of the stream lost, as far as is known
   CANDIDATE   OFFSET   WRITTEN UNDER   DATA   PROMISED
   a-0-1       90       epoch 1         Live   yes";

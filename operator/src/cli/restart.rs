@@ -233,9 +233,9 @@ mod tests {
     async fn a_restart_that_does_not_happen_is_no_success() {
         let asked = ["kvcluster.io/restarted-0-0=1970-01-01T00:00:00Z"];
         for (spec, node, error, requests) in [
-            ("state: Paused", "shop-0-0", "shop is Paused, so nothing is restarted", &[][..]),
-            ("", "shop-0-7", "shop runs no node shop-0-7; it runs shop-0-0", &[]),
-            ("", "shop-0-0", "1 of 1 are not restarted after 5 s without progress: no operator", &asked),
+            ("state: Paused", "shop-0-0", "shop is Paused, so it cannot be restarted", &[][..]),
+            ("", "shop-0-7", "shop has no running node shop-0-7; running nodes: shop-0-0", &[]),
+            ("", "shop-0-0", "1 of 1 have not restarted after 5 s without progress: no operator", &asked),
         ] {
             let place = Unattended(cluster(spec), Mutex::default());
             let restart = Restart { node: Some(node.to_owned()), timeout: 5 };

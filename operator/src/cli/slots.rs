@@ -141,7 +141,7 @@ impl ShardAfter {
         vec![
             self.index.to_string(),
             self.slots.to_string(),
-            size(self.used_bytes) + if is_over { " (over limit)" } else { "" },
+            size(self.used_bytes) + if is_over { " (too much)" } else { "" },
             self.max_bytes.map_or_else(|| "-".to_owned(), size),
         ]
     }
@@ -303,11 +303,11 @@ mod tests {
         assert!(text.contains("0       16384         17.00M (too much)   12.00M"), "{text}");
         assert!(
             text.ends_with(
-                "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one move at a time"
+                "8192 slots with 8.00M of data would move: about 8 s at 1.00M/s, one migration at a time"
             ),
             "{text}"
         );
-        assert_eq!(plan(&cluster(), 2).unwrap(), ["with 2 shards no slot moves"]);
+        assert_eq!(plan(&cluster(), 2).unwrap(), ["with 2 shards, no slots would move"]);
         assert!(plan(&cluster(), 0).is_err());
         assert!(!text.contains("Redis Cluster"), "its clients know it: {text}");
         let mut paused = cluster();

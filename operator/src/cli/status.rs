@@ -293,7 +293,7 @@ mod tests {
     fn cluster(name: &str, state: &str) -> Value {
         let conditions = [
             json!({ "type": "Degraded", "status": if state == "Ready" { "False" } else { "True" }, "reason": "R",
-            "message": "pod finds no machine", "lastTransitionTime": "2026-01-01T00:00:00Z" }),
+            "message": "pod cannot be scheduled", "lastTransitionTime": "2026-01-01T00:00:00Z" }),
         ];
         let nodes = [json!({ "name": format!("{name}-0-0"), "role": "Master", "state": "Ready" })];
         json!({
@@ -356,12 +356,12 @@ mod tests {
 
         let (text, notes) = look(&[], Some(refusal(403, "pods is forbidden")), &["shop"]).await;
         assert!(text.contains("shop-0-0   Master") && !text.contains("MACHINE"), "{text}");
-        assert_eq!(notes, ["where and since when nodes run is not shown: pods is forbidden"]);
+        assert_eq!(notes, ["node placement and uptime are not shown: pods is forbidden"]);
     }
 
     #[tokio::test]
     async fn a_status_that_the_pods_refute_is_called_unknown_before_all_else() {
-        let missing = "pod shop-0-0 is missing, though the status calls it ready";
+        let missing = "pod shop-0-0 is missing, but the status reports it as ready";
         for (clusters, first) in [(&["shop"][..], "Warning: "), (&["shop", "cart"], "Warning: shop: ")] {
             let (text, _) = look(&[], many("PodList", &[]), clusters).await;
             assert!(text.starts_with(&format!("{first}{missing}\n")), "{text}");
@@ -374,11 +374,11 @@ mod tests {
         let (text, _) = look(&[], None, &["shop", "cart"]).await;
         let last = text.lines().last().unwrap();
         assert!(
-            last.starts_with("cart: Degraded for ") && last.ends_with(": pod finds no machine"),
+            last.starts_with("cart: Degraded for ") && last.ends_with(": pod cannot be scheduled"),
             "{text}"
         );
         assert_eq!(text.lines().count(), 5, "{text}");
         let (text, _) = look(&[], None, &[]).await;
-        assert_eq!(text, "there is no KvCluster in the namespace market; -A shows those of all namespaces");
+        assert_eq!(text, "no KvClusters found in the namespace market; use -A to list all namespaces");
     }
 }

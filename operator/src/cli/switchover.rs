@@ -132,7 +132,7 @@ mod tests {
         let place = Contested { other: "a-0-2", wishes: Mutex::default() };
         let change = Switchover { shard: 0, to: Some("a-0-1".into()), timeout: 30 };
         let error = change.run(&place).await.unwrap_err().to_string();
-        assert_eq!(error, "shard 0: a-0-2 was asked to lead meanwhile, in place of a-0-1");
+        assert_eq!(error, "shard 0: the switchover to a-0-1 was superseded by a request for a-0-2");
         assert_eq!(*place.wishes.lock().unwrap(), [Some("a-0-1".to_owned())]);
     }
 }

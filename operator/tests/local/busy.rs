@@ -1,4 +1,4 @@
-//! Nodes that are busy or silent, and what `status` says of them.
+//! Tests how `status` reports busy and unresponsive nodes.
 
 use redis::Commands;
 

@@ -1,4 +1,4 @@
-//! What a restore brings back, and what may go wrong on the way.
+//! Tests for restores and their failure modes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::backup::{assert_filled, condition, destroy, fill, json, proxy, spec, start, store, wait_reason};
 use crate::harness::{Cluster, SOON, connect, eventually, runs, signal};
 
-/// A cluster with backups that has the keys `kept:`, and its field `store`.
+/// Returns a backed-up cluster that contains `kept:` keys, and its `store` field.
 fn archived(shards: u16, fields: &str) -> (Cluster, String) {
     let mut cluster = Cluster::new();
     let store = store(&cluster);
@@ -21,7 +21,7 @@ fn archived(shards: u16, fields: &str) -> (Cluster, String) {
     (cluster, store)
 }
 
-/// Waits until the store has all writes so far, and returns a time that has them.
+/// Waits until all writes so far are archived, and returns a recovery point that includes them.
 fn archived_time(cluster: &Cluster) -> Timestamp {
     let now = Timestamp::now();
     let until = || json(cluster, &["backups"])["restorableUntil"].as_str()?.parse::<Timestamp>().ok();
@@ -34,7 +34,7 @@ fn put_secret(cluster: &Cluster, name: &str, key: &str, value: &str) {
     std::fs::write(folder.join(key), value).unwrap();
 }
 
-/// The process of `kv-backup`, if it runs.
+/// Returns the PID of `kv-backup`, if it is running.
 fn program(cluster: &Cluster) -> Option<i32> {
     let record: Value =
         serde_json::from_slice(&std::fs::read(cluster.dir().join("kv-backup/process.json")).ok()?).ok()?;

@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(found(&[by_name.clone(), without_endpoint]).unwrap(), "a-0-0 a-1-1");
         assert_eq!(
             found(&[by_name.clone(), stranger]).unwrap_err(),
-            "the master of the slots 100-16383 does not run"
+            "the master for slots 100-16383 is not running"
         );
         assert_eq!(found(&[by_name]).unwrap_err(), "only 100 of 16384 slots have a master");
     }

@@ -257,7 +257,7 @@ mod tests {
     fn growth_that_was_in_vain_is_taken_back() {
         let name = "data-shop-0-1";
         let grow = |size: &str| Some(format!("grow PersistentVolumeClaim {name} to {size}"));
-        let back = |size: &str| Some(format!("have PersistentVolumeClaim {name} ask for {size} again"));
+        let back = |size: &str| Some(format!("reset the request of PersistentVolumeClaim {name} to {size}"));
         let failed = Some("ControllerResizeError");
         let cases = [
             ("20Gi", claim(name, "10Gi", Some("10Gi"), None), grow("20Gi")),
@@ -289,11 +289,11 @@ mod tests {
         };
         let claim = |asked, has, condition| claim("data-shop-0-1", asked, has, condition);
         let text = told(claim("20Gi", Some("10Gi"), Some("ControllerResizeError")), 0).unwrap();
-        assert!(text.contains("data-shop-0-1 does not grow from 10Gi to 20Gi: no room; set spec."), "{text}");
+        assert!(text.contains("data-shop-0-1 cannot grow from 10Gi to 20Gi: no room; set spec."), "{text}");
         let pending = Some("FileSystemResizePending");
         assert_eq!(told(claim("20Gi", Some("10Gi"), pending), 119), None, "it may be growing");
         let text = told(claim("20Gi", Some("10Gi"), pending), 120).unwrap();
-        assert!(text.contains("when its pod starts anew"), "{text}");
+        assert!(text.contains("when its pod is recreated"), "{text}");
         assert_eq!(told(claim("20Gi", Some("20Gi"), pending), 999), None);
         assert_eq!(told(claim("20Gi", Some("10Gi"), None), 999), None);
         assert_eq!(told(claim("20Gi", None, None), 999), None, "the pod tells what it waits for");

@@ -81,7 +81,8 @@ async fn what_is_undone_again_and_again_is_told() {
         retries.wrote(change.object(), change.digest(), change.contest().map(Error::from), before);
         retries.keep(|_| false, before);
     }
-    let expected = "StatefulSet shop-0 does not keep its .spec.replicas: something else writes it again and again; make that stop";
+    let expected = "another controller or tool keeps overwriting .spec.replicas of StatefulSet shop-0; \
+                    stop it from changing this field";
     let told = apply(&mut provider, &live).await;
     assert_eq!(told, (vec!["update StatefulSet shop-0 (spec.replicas)".into()], vec![expected.into()]));
 }

@@ -132,7 +132,7 @@ async fn the_cause_of_a_failed_or_late_issuing_is_told() {
         (json!([missing, renewing]), &unread, Some("no Secret")),
         (json!([ready, renewing]), &request, Some("no such Issuer")),
         (json!([ready, just_begun]), &request, None),
-        (json!([condition("Ready", "True", 1, "")]), &unread, Some("has not looked at it")),
+        (json!([condition("Ready", "True", 1, "")]), &unread, Some("has not processed it")),
     ] {
         let live = certificate(json!({ "revision": 3, "conditions": conditions })).await;
         let (_server, provider) =

@@ -56,7 +56,7 @@ async fn a_node_settles_after_its_address_and_its_start_whichever_operator_looks
         if let Some(awaited) = awaited {
             assert_eq!(condition.reason, "Settling");
             assert!(
-                condition.message.contains(&format!("may not reach {awaited} before 20")),
+                condition.message.contains(&format!("may not be able to reach {awaited} before 20")),
                 "{condition:?}"
             );
         }
@@ -79,7 +79,7 @@ async fn a_new_shard_gets_its_pods_after_its_address() {
             ["shop-0", "shop-1"].map(|set| server.count(&Method::PATCH, &format!("statefulsets/{set}")));
         assert_eq!(written, [1, writes]);
         let condition = seen(&provider).await.1;
-        assert_eq!(condition.message.contains("Service shop-1-0-external waits"), writes == 0);
+        assert_eq!(condition.message.contains("Service shop-1-0-external is waiting"), writes == 0);
         assert_eq!(condition.status, writes == 1);
     }
 }

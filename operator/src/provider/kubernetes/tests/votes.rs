@@ -106,7 +106,7 @@ async fn a_vote_does_not_count_once_another_operator_acts() {
     provider.vote(0, vote).await.unwrap();
     lock(&kept)["holderIdentity"] = json!("elsewhere");
     let error = provider.vote(0, vote).await.unwrap_err().to_string();
-    assert!(error.contains("another operator acts"), "{error}");
+    assert!(error.contains("another operator is now the leader"), "{error}");
 }
 
 #[tokio::test]

@@ -87,13 +87,13 @@ fn a_container_that_does_not_run_tells_why() {
     let cases = [
         (waiting("ImagePullBackOff"), json!({}), 0, "ImageNotPulled", image),
         (waiting("CreateContainerConfigError"), json!({}), 0, "PodNotStarting", "Error: no such user"),
-        (loops.clone(), crash.clone(), 3, "CrashLoop", "ends again and again: exit code 1: no space left"),
+        (loops.clone(), crash.clone(), 3, "CrashLoop", "keeps crashing: exit code 1: no space left"),
         (
             loops.clone(),
             ended("Error", 139, Value::Null),
             3,
             "CrashLoop",
-            "signal 11; `kubectl logs -p shop-0-0`",
+            "signal 11; see `kubectl logs -p shop-0-0`",
         ),
         (
             loops.clone(),
@@ -109,7 +109,7 @@ fn a_container_that_does_not_run_tells_why() {
             "CrashLoop",
             "too old for spec.tls; update spec.image",
         ),
-        (loops, json!({}), 3, "CrashLoop", "`kubectl logs -p shop-0-0` tells why"),
+        (loops, json!({}), 3, "CrashLoop", "see `kubectl logs -p shop-0-0`"),
         // The problem is still reported while the container runs between crashes.
         (running.clone(), crash.clone(), 2, "CrashLoop", "no space left"),
         (running.clone(), killed.clone(), 1, "OOMKilled", "ran out of memory: its limit is 420Mi"),
@@ -139,8 +139,7 @@ fn pods_with_the_same_trouble_are_told_together() {
     let status = contained(json!({ "waiting": { "reason": "CrashLoopBackOff" } }), ended, 3);
     let pods: Vec<_> = (0..5).map(|ordinal| pod(&format!("shop-0-{ordinal}"), 5, status.clone())).collect();
     let found = look_at("", &pods, &[], &Answers::new());
-    let expected =
-        "pods shop-0-0, shop-0-1, shop-0-2 and 2 more end again and again: exit code 1: no space left";
+    let expected = "pods shop-0-0, shop-0-1, shop-0-2 and 2 more keep crashing: exit code 1: no space left";
     assert_eq!(messages(&found.problems), [expected]);
 }
 
@@ -149,7 +148,7 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
     let why = "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. no new claims to deallocate, preemption: 0/3 nodes are \
                available: 3 Preemption is not helpful for scheduling.";
     let spec = ", scheduling: {nodeSelector: {disk: nvme}}";
-    let told = "pod shop-0-0 finds no machine: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
+    let told = "pod shop-0-0 cannot be scheduled: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
                 (spec.scheduling.nodeSelector)";
     let found = look_at(spec, &[pod("shop-0-0", 10, unscheduled(why))], &[], &Answers::new());
     assert_eq!((messages(&found.waits), found.problems.len()), (vec![told], 0));
@@ -169,8 +168,7 @@ fn a_secret_that_may_still_come_is_waited_for_first() {
     let asked = look(10, &Answers::new()).questions;
     assert_eq!(asked.len(), 2, "of the Secret, and of the pod");
     let missing: Answers = [(Question::secret("mine"), Answer::Wrong("does not exist".into()))].into();
-    let expected =
-        "pod shop-0-0 does not start: Secret mine, which spec.auth.secretRef names, does not exist";
+    let expected = "pod shop-0-0 cannot start: Secret mine (spec.auth.secretRef) does not exist";
     assert_eq!(messages(&look(10, &missing).waits), [expected]);
     assert_eq!(messages(&look(60, &missing).problems), [expected]);
     // The kubelet has not retried since the Secret was created.
@@ -197,7 +195,7 @@ fn a_volume_that_is_not_there_is_asked_about() {
     ];
     let answers: Answers = [(found.questions[0].clone(), inquiry::judge(&found.questions[0], events))].into();
     let found = look_at("", &pods, &[claim], &answers);
-    let expected = "pod shop-0-0 waits for its volume: storageclass.storage.k8s.io \"fast-ssd\" not found; create that StorageClass";
+    let expected = "pod shop-0-0 is waiting for its volume: storageclass.storage.k8s.io \"fast-ssd\" not found; create that StorageClass";
     assert!(found.problems[0].message.starts_with(expected), "{found:?}");
     assert_eq!(found.questions.len(), 1, "it is asked again");
 }
@@ -262,7 +260,7 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
         (
             "Create",
             "violates PodSecurity \"restricted:latest\": seccompProfile",
-            "correct that in spec.podTemplate",
+            "fix this in spec.podTemplate",
         ),
         (
             "Create",
@@ -296,7 +294,7 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
     );
     assert_eq!(inquiry::judge(question, vec![of_another]), Answer::Fine);
     let hidden = look(&[(question.clone(), Answer::Hidden)].into());
-    assert!(hidden.problems[0].message.ends_with("`kubectl describe statefulset shop-0` tells why"));
+    assert!(hidden.problems[0].message.ends_with("see `kubectl describe statefulset shop-0`"));
 }
 
 /// The provider looks up why a pod is waiting for a Secret, without repeating the queries on every pass.
@@ -316,8 +314,8 @@ async fn what_a_pod_waits_for_is_asked_and_told() {
     assert_eq!(provider.sight().await.unwrap().problems, []);
     provider.apply(&WORKLOADS).await;
     let problems = provider.sight().await.unwrap().problems;
-    let expected = "pod shop-0-0 does not start: Secret shop-pasword, which spec.auth.secretRef names, does not exist; create it \
-                    with the key password, or name another one";
+    let expected = "pod shop-0-0 cannot start: Secret shop-pasword (spec.auth.secretRef) does not exist; create it \
+                    with the key password, or reference another Secret";
     assert_eq!(messages(&problems), [expected]);
     for _ in 0..3 {
         provider.apply(&WORKLOADS).await;
