@@ -1,6 +1,7 @@
-//! The simulated active-active sites of `kv-crdt`, with real keyspaces and commands. `WORLD`, `SEEDS` and `FROM` work as they do there.
+//! Runs the active-active simulation from `kv-crdt` with real keyspaces and commands. `WORLD`, `SEEDS` and
+//! `FROM` have the same meaning as in that crate.
 
-// A world that is not as it should be ends the test, wherever that is found.
+// Any inconsistency in a simulated world should panic and fail the test on the spot.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 #[path = "../../crdt/tests/worlds/sites/mod.rs"]
@@ -23,7 +24,7 @@ struct Node {
     random: fastrand::Rng,
 }
 
-/// The update of a context has no key, and needs none.
+/// Converts updates for the simulation. Context updates have no key, so they get a dummy one.
 fn listed(updates: &active::Updates) -> Updates {
     updates
         .iter()
@@ -64,7 +65,8 @@ impl Node {
         })
     }
 
-    /// The joined strings and numbers in the reply to a read, at a time when nothing has expired. `None` for nil.
+    /// Runs a read at a time when nothing has expired, and concatenates the strings and numbers in its reply.
+    /// Returns `None` for nil.
     fn read(&mut self, name: &str, key: Key, rest: &[&[u8]]) -> Option<String> {
         let reply = String::from_utf8(self.run(1, name, key, rest).1).expect("text");
         let lines = reply.lines().filter(|line| !line.starts_with(['$', '*']));

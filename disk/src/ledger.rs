@@ -1,26 +1,30 @@
-//! Decides from numbers alone which segments may be deleted, and which are worth compacting.
+//! Segment accounting. Decides, without any I/O, which segments can be deleted and which are worth
+//! compacting.
 
 use std::collections::BTreeMap;
 
 use crate::locator::{Locator, SEGMENT_MAX, SEGMENTS};
 
-/// Segments take about this part of the live bytes, so that their number stays in the hundreds.
+/// The target segment size is 1/`SEGMENT_PART` of the live bytes, which keeps the segment count in the
+/// hundreds.
 const SEGMENT_PART: u64 = 100;
 const SEGMENT_MIN: u64 = 256 * 1024;
 
-/// Compaction begins when garbage exceeds this part of the live bytes, and aims at half of it.
+/// Compaction starts when garbage exceeds 1/`GARBAGE_PART` of the live bytes, and aims for half that
+/// threshold.
 const GARBAGE_PART: u64 = 6;
-/// One compaction copies at most this part of the live bytes, because its copies need room beside the originals.
+/// One compaction copies at most 1/`COPIED_PART` of the live bytes, because the copies need disk space in
+/// addition to the originals.
 const COPIED_PART: u64 = 12;
 
-/// The bytes of all segments.
+/// Disk usage of all segments, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// Of the records that are referred to.
+    /// Size of the records that are still referenced.
     pub live: u64,
-    /// Of the files.
+    /// Size of the segment files.
     pub files: u64,
-    /// Of the segments that only the append-only file needs. A rewrite frees them.
+    /// Size of the segments that only the AOF still needs. An AOF rewrite frees them.
     pub kept: u64,
 }
 
@@ -29,18 +33,18 @@ struct Account {
     len: u64,
     live: u64,
     references: usize,
-    /// The number of the latest pin when the last record was given up.
+    /// The latest pin number at the time a record was last released.
     died: u64,
-    /// The append-only file may name it.
+    /// Whether the AOF may refer to this segment.
     is_kept: bool,
-    /// It has a record that cannot be copied.
+    /// Whether the segment has an unreadable record, which cannot be copied.
     is_damaged: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     accounts: BTreeMap<u32, Account>,
-    /// The segment that takes new records.
+    /// The segment to which new records are appended.
     open: Option<u32>,
     last: u32,
     live: u64,
@@ -49,7 +53,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Adds a segment of an earlier process. It is kept until the append-only file is known not to name it.
+    /// Registers a segment left by a previous process. It is kept until the AOF is known not to refer to it.
     pub(crate) fn found(&mut self, number: u32, len: u64) {
         self.accounts.insert(number, Account { len, is_kept: true, ..Account::default() });
         self.last = self.last.max(number);
@@ -61,7 +65,7 @@ impl Ledger {
         Some((self.open?, self.accounts.get(&self.open?)?.len)).filter(|(_, len)| *len < most)
     }
 
-    /// Opens a segment that begins with `head` bytes. `None` if all numbers are taken.
+    /// Opens a new segment with a header of `head` bytes. Returns `None` if all segment numbers are in use.
     pub(crate) fn begin(&mut self, head: u64) -> Option<u32> {
         let mut numbers = (self.last + 1..SEGMENTS).chain(0..=self.last);
         self.last = numbers.find(|number| !self.accounts.contains_key(number))?;
@@ -70,7 +74,7 @@ impl Ledger {
         self.open
     }
 
-    /// Counts a new record at the end of its segment, and one reference to it.
+    /// Accounts for a newly appended record and its initial reference.
     pub(crate) fn append(&mut self, locator: Locator) {
         if let Some(account) = self.accounts.get_mut(&locator.segment) {
             account.len = locator.end();
@@ -78,7 +82,7 @@ impl Ledger {
         self.retain(locator);
     }
 
-    /// Counts a reference. Returns false if there is no such record.
+    /// Adds a reference to a record. Returns false if the record does not exist.
     pub(crate) fn retain(&mut self, locator: Locator) -> bool {
         let account = self.accounts.get_mut(&locator.segment).filter(|account| locator.end() <= account.len);
         let Some(account) = account else { return false };
@@ -90,7 +94,10 @@ impl Ledger {
 
     pub(crate) fn release(&mut self, locator: Locator) {
         let Some(account) = self.accounts.get_mut(&locator.segment) else { return };
-        debug_assert!(account.live >= locator.extent(), "a record is released once for each reference");
+        debug_assert!(
+            account.live >= locator.extent(),
+            "a record was released more often than it was retained"
+        );
         account.live = account.live.saturating_sub(locator.extent());
         account.references = account.references.saturating_sub(1);
         account.died = self.latest_pin;
@@ -121,7 +128,8 @@ impl Ledger {
         }
     }
 
-    /// Keeps the segments that have had a live record since a pin; with `only` no others.
+    /// Marks as kept every segment that has had a live record since `pin`. If `only` is set, unmarks all
+    /// other segments.
     pub(crate) fn keep(&mut self, pin: u64, only: bool) {
         for account in self.accounts.values_mut() {
             account.is_kept = account.live > 0 || account.died >= pin || (account.is_kept && !only);
@@ -132,7 +140,7 @@ impl Ledger {
         self.accounts.values_mut().for_each(|account| account.is_kept = false);
     }
 
-    /// Forgets the segments that nobody needs, apart from those that are `busy`, and returns their numbers.
+    /// Removes the segments that are no longer needed and not `busy`, and returns their numbers.
     pub(crate) fn take_dead(&mut self, busy: impl Fn(u32) -> bool) -> Vec<u32> {
         let oldest = self.pins.first().copied().unwrap_or(u64::MAX);
         let is_dead = |account: &Account| account.live == 0 && account.died < oldest && !account.is_kept;
@@ -147,8 +155,9 @@ impl Ledger {
         Space { live: self.live, files: all().map(|account| account.len).sum(), kept }
     }
 
-    /// The segments whose live records should be copied, ascending. None while there is little garbage. Several have `most` records
-    /// at most, since a segment that is only partly copied frees nothing.
+    /// Returns the segments to compact, in ascending order, or none if there is little garbage. Unless only
+    /// one is returned, they hold at most `most` records in total, because partly copying a segment frees
+    /// nothing.
     pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
             account.live > 0 && !account.is_damaged && self.open != Some(**number)

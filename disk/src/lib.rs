@@ -1,8 +1,10 @@
-//! The log in which a node keeps values on disk. It knows nothing of keys: the caller keeps a [`Locator`] for each record.
+//! The value log, in which a node stores values on disk. It has no notion of keys: the caller keeps a
+//! [`Locator`] for each record.
 //!
-//! Records are appended to segments, and never change. They stay in memory until a thread has synced them, so a failing disk
-//! loses none that it has not taken. The caller says which records it still refers to. A segment is deleted when none of its
-//! records is referred to, no [`Pin`] is older than that, and the append-only file does not name it.
+//! Records are immutable and are appended to segments. They stay in memory until a background thread has
+//! synced them, so a failed write loses nothing. Records are reference-counted by the caller. A segment is
+//! deleted once none of its records is referenced, no [`Pin`] predates the last release, and the AOF does not
+//! refer to it.
 
 mod ledger;
 mod locator;

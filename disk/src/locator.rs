@@ -4,21 +4,21 @@ const OFFSET_BITS: u32 = 28;
 const LEN_BITS: u32 = 27;
 const TAG_BITS: u32 = 4;
 
-/// Segments have numbers below this.
+/// Exclusive upper bound on segment numbers.
 pub(crate) const SEGMENTS: u32 = 1 << 21;
-/// No record begins at this offset of its segment, or behind it.
+/// Exclusive upper bound on a record's start offset within its segment.
 pub(crate) const SEGMENT_MAX: u64 = 1 << OFFSET_BITS;
-/// The most bytes of a record.
+/// Maximum record size in bytes.
 pub const LONGEST: usize = (1 << LEN_BITS) - 1;
-/// The bytes of the checksum before each record.
+/// Size of the checksum that precedes each record.
 pub(crate) const CHECKSUM: usize = 4;
 
-/// Where a record is. Locators are ordered as their records lie on the disk.
+/// The location of a record. Locators sort in on-disk order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Locator {
     pub(crate) segment: u32,
     pub(crate) offset: u32,
-    /// The length, and below it the tag.
+    /// The length in the high bits and the tag in the low bits.
     rest: u32,
 }
 
@@ -37,30 +37,30 @@ impl Locator {
         self.segment
     }
 
-    /// The bytes of the record.
+    /// The record's size in bytes.
     #[inline]
     #[must_use]
     pub fn size(self) -> usize {
         (self.rest >> TAG_BITS) as usize
     }
 
-    /// The four bits that were given with the record.
+    /// The four-bit tag supplied when the record was appended.
     #[must_use]
     pub fn tag(self) -> u8 {
         (self.rest & ((1 << TAG_BITS) - 1)) as u8
     }
 
-    /// The bytes that the record takes in its segment.
+    /// The record's size on disk, including its checksum.
     pub(crate) fn extent(self) -> u64 {
         (CHECKSUM + self.size()) as u64
     }
 
-    /// The offset behind the record.
+    /// The offset just past the end of the record.
     pub(crate) fn end(self) -> u64 {
         u64::from(self.offset) + self.extent()
     }
 
-    /// The form in which it is stored.
+    /// Serializes the locator.
     #[inline]
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
@@ -69,7 +69,7 @@ impl Locator {
         bits.to_le_bytes().first_chunk().copied().unwrap_or_default()
     }
 
-    /// The locator that [`Locator::to_bytes`] has made these bytes of.
+    /// The inverse of [`Locator::to_bytes`].
     #[inline]
     #[must_use]
     pub fn from_bytes([a, b, c, d, e, f, g, h, i, j]: [u8; Self::BYTES]) -> Self {

@@ -1,4 +1,4 @@
-//! Reads records, and checks them.
+//! Reads and verifies records.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,12 +8,13 @@ use crate::locator::{CHECKSUM, Locator};
 use crate::segment::Segment;
 use crate::store::{Shared, Store};
 
-/// Records are read together if no more bytes lie between them.
+/// Reads are coalesced if the gap between two records is at most this many bytes.
 const GAP: u64 = 16 * 1024;
-/// The most bytes that are read together, unless one record has more.
+/// Maximum size of a coalesced read, unless a single record is larger.
 const RUN: u64 = 1024 * 1024;
 
-/// After this time damage is forgotten, because nobody may refer to its record any more. Otherwise the next read finds it again.
+/// How long a read failure is remembered, since the record may no longer be referenced. If it is, the next
+/// read detects the failure again.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
 /// Why a record cannot be read.
@@ -26,7 +27,8 @@ pub struct ReadError {
 }
 
 impl Shared {
-    /// The segment of a record, and its bytes up to `end`, which must not lie beyond the record if that is still in memory.
+    /// Returns a record's segment and the bytes from the record's start up to `end`. If the record is still
+    /// buffered in memory, `end` must not lie past it.
     fn bytes(&self, first: Locator, end: u64) -> Result<(Arc<Segment>, Vec<u8>), ReadError> {
         let (offset, state) = (u64::from(first.offset), self.lock());
         let Some(segment) = state.segments.get(&first.segment).cloned() else {
@@ -51,7 +53,7 @@ impl Shared {
         Ok(bytes)
     }
 
-    /// Reads the damaged record again, since a disk may fail only for a while.
+    /// Retries the record that failed to read, because disk errors can be transient.
     pub(crate) fn read_damaged(&self) {
         let damaged = self.lock().damage.as_ref().map(|(locator, _, since)| (*locator, since.elapsed()));
         if damaged.is_some_and(|(locator, age)| age > REMEMBERED || self.read(locator).is_ok()) {
@@ -64,7 +66,7 @@ fn failure(segment: &Segment, locator: Locator, what: String) -> ReadError {
     ReadError { path: segment.path.clone(), offset: locator.offset, what }
 }
 
-/// The record that `bytes` begin with.
+/// Verifies and returns the record at the start of `bytes`.
 fn checked<'a>(segment: &Segment, locator: Locator, bytes: &'a [u8]) -> Result<&'a [u8], ReadError> {
     let parts = bytes.split_first_chunk().and_then(|(sum, rest)| Some((sum, rest.get(..locator.size())?)));
     let record = parts.filter(|(sum, record)| **sum == segment.checksum(locator, record));
@@ -74,10 +76,10 @@ fn checked<'a>(segment: &Segment, locator: Locator, bytes: &'a [u8]) -> Result<&
 }
 
 impl Store {
-    /// The bytes of a record. The caller must have a reference to it, or a pin.
+    /// Reads a record. The caller must hold a reference to it, or a pin.
     ///
     /// # Errors
-    /// If the disk refuses, or the bytes are damaged.
+    /// If an I/O error occurs or the record is corrupt.
     pub fn read(&self, locator: Locator) -> Result<Vec<u8>, ReadError> {
         self.0.read(locator).inspect_err(|error| {
             let mut state = self.0.lock();
@@ -86,23 +88,24 @@ impl Store {
         })
     }
 
-    /// Tells the system that a record will be read soon, so that it can begin with that.
+    /// Asks the kernel to start reading a record ahead of time.
     pub fn will_read(&self, locator: Locator) {
         let segment = self.0.lock().segments.get(&locator.segment).cloned();
         segment.into_iter().for_each(|segment| segment.will_read(locator));
     }
 
-    /// The error for a record whose checksum is right, but whose bytes the caller cannot use.
+    /// Builds the error for a record that has a valid checksum but cannot be decoded.
     #[must_use]
     pub fn invalid(&self, locator: Locator) -> ReadError {
-        let what = format!("a record of segment {} is no value", locator.segment);
+        let what = format!("a record in segment {} is not a valid value", locator.segment);
         ReadError { path: self.0.dir.clone(), offset: locator.offset, what }
     }
 
-    /// Shows the record of each item, and reads neighbours together. The items must be sorted by their locators.
+    /// Calls `show` with each item's record, coalescing reads of nearby records. The items must be sorted by
+    /// locator.
     ///
     /// # Errors
-    /// The first error of `show`.
+    /// The first error that `show` returns.
     pub fn read_sorted<T, E>(
         &self,
         mut items: &[T],
@@ -127,7 +130,8 @@ impl Store {
                 });
                 match record {
                     Some(record) => show(item, Ok(record))?,
-                    // The run may be only partly written, or the fault may lie in another record.
+                    // Retry this record alone. The range may be only partly flushed, or the error may belong
+                    // to another record.
                     None => show(item, self.read(own).as_deref().map_err(Clone::clone))?,
                 }
             }

@@ -1,7 +1,7 @@
-//! The file of a segment, `NUMBER-ID.segment`: a head with the version, and records.
+//! A segment file, `NUMBER-ID.segment`, which consists of a versioned header followed by records.
 //!
-//! A record is a CRC-32 and its bytes. The checksum also covers the segment's random id and the locator, so bytes from another
-//! place never pass.
+//! Each record is a CRC-32 followed by the payload. The checksum also covers the segment's random ID and the
+//! locator, so data from the wrong location fails verification.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +15,7 @@ use rustix::fs::{Advice, fadvise};
 use crate::locator::{Locator, SEGMENTS};
 use crate::store::OpenError;
 
-/// The first bytes of a segment. The last one is the version.
+/// The segment header. Its last byte is the format version.
 pub(crate) const HEAD: [u8; 8] = *b"KVVALUE1";
 
 #[derive(Debug)]
@@ -34,13 +34,14 @@ impl Segment {
         Self { number, id, path: dir.join(format!("{number:07}-{id:016x}.segment")), file: OnceLock::new() }
     }
 
-    /// Opens a file of an earlier process, and returns its length, too. `None` if the name is not that of a segment.
+    /// Opens a segment left by a previous process and returns it with its length. Returns `None` if the file
+    /// name is not a segment name.
     pub(crate) fn open(path: PathBuf) -> Result<Option<(Self, u64)>, OpenError> {
         let Some((number, id)) = parse_name(&path) else { return Ok(None) };
         let failed = |source| OpenError::Io { path: path.clone(), source };
         let file = File::open(&path).map_err(failed)?;
         let len = file.metadata().map_err(failed)?.len();
-        // A damaged head does no harm, since each record has its checksum.
+        // A corrupt header is harmless, because each record has its own checksum.
         let mut head = [0; HEAD.len()];
         if file.read_exact_at(&mut head, 0).is_ok()
             && let (Some((version @ b'2'..=b'9', magic)), Some((_, ours))) =
@@ -52,7 +53,7 @@ impl Segment {
         Ok(Some((Self { number, id, path, file: without_read_ahead(file).into() }, len)))
     }
 
-    /// The file, which is created if there is none. Only the writing thread calls this.
+    /// Returns the file, creating it if necessary. Only called by the writer thread.
     pub(crate) fn create(&self) -> io::Result<&File> {
         if let Some(file) = self.file.get() {
             return Ok(file);
@@ -68,7 +69,7 @@ impl Segment {
         Ok(bytes)
     }
 
-    /// If the system refuses the advice, the read only takes longer.
+    /// Starts readahead for a record. Errors are ignored, because they only make the read slower.
     pub(crate) fn will_read(&self, locator: Locator) {
         if let Some(file) = self.file.get() {
             let _ = fadvise(file, locator.offset.into(), NonZeroU64::new(locator.extent()), Advice::WillNeed);
@@ -89,7 +90,8 @@ fn parse_name(path: &Path) -> Option<(u32, u64)> {
     Some((number.parse().ok().filter(|number| *number < SEGMENTS)?, u64::from_str_radix(id, 16).ok()?))
 }
 
-/// The neighbours of a record are seldom wanted. If the system refuses the advice, reads only take longer.
+/// Disables kernel readahead, because neighbouring records are rarely needed. Errors are ignored, because
+/// they only make reads slower.
 fn without_read_ahead(file: File) -> File {
     let _ = fadvise(&file, 0, None, Advice::Random);
     file

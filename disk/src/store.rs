@@ -1,4 +1,4 @@
-//! The log, as all threads share it.
+//! The thread-safe interface to the value log.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{File, OpenOptions, TryLockError};
@@ -15,23 +15,23 @@ use crate::writing::{self, CHUNK, Chunk};
 /// Why the log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused an operation.
+    /// An I/O operation failed.
     #[error("cannot open {}: {source}", path.display())]
     Io {
-        /// The folder or the segment.
+        /// The directory or segment file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// Another process has the folder.
+    /// Another process has locked the directory.
     #[error("another node uses {}: give each node a directory (dir) of its own", .0.display())]
     Taken(PathBuf),
-    /// A segment has a later format.
+    /// A segment has a newer format version.
     #[error("{} has version {version}: start the release that wrote it", path.display())]
     Version {
         /// The segment.
         path: PathBuf,
-        /// Its version.
+        /// The segment's format version.
         version: char,
     },
 }
@@ -40,16 +40,16 @@ pub enum OpenError {
 pub(crate) struct State {
     pub(crate) ledger: Ledger,
     pub(crate) segments: HashMap<u32, Arc<Segment>>,
-    /// The records that are not synced yet: full chunks, and the one that takes more.
+    /// Unsynced records: the full write buffers, and the buffer being filled.
     pub(crate) full: VecDeque<Arc<Chunk>>,
     pub(crate) filling: Option<Chunk>,
-    /// The bytes that this process has appended, and how many of them are synced.
+    /// Number of bytes appended by this process, and how many of them have been synced.
     pub(crate) appended: u64,
     pub(crate) synced: u64,
-    /// Somebody waits until so many are synced.
+    /// The value of `synced` that a caller is waiting for.
     pub(crate) awaited: u64,
     pub(crate) write_error: Option<String>,
-    /// A record that could not be read, why, and since when.
+    /// An unreadable record, the error, and when it first occurred.
     pub(crate) damage: Option<(Locator, String, Instant)>,
     pub(crate) is_closed: bool,
 }
@@ -72,10 +72,10 @@ impl State {
 pub(crate) struct Shared {
     pub(crate) dir: PathBuf,
     state: Mutex<State>,
-    /// Tells the writing thread of work, and others of its progress.
+    /// Wakes the writer thread when there is work, and other threads when it makes progress.
     pub(crate) changed: Condvar,
     pub(crate) notify: Box<dyn Fn() + Send + Sync>,
-    /// The folder, locked for this process.
+    /// The directory handle, which holds this process's lock.
     folder: File,
 }
 
@@ -85,7 +85,7 @@ impl Shared {
     }
 }
 
-/// The log. Its thread ends when it is dropped.
+/// The value log. Dropping it stops the writer thread.
 pub struct Store(pub(crate) Arc<Shared>);
 
 impl std::fmt::Debug for Store {
@@ -102,10 +102,11 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Opens the log in a folder, which is created if need be. `notify` is called from other threads when work has gone on.
+    /// Opens the log in `dir`, creating the directory if necessary. Background threads call `notify` when
+    /// they make progress.
     ///
     /// # Errors
-    /// If the folder is in use or unreadable, or has segments of a later release.
+    /// If the directory is in use or unreadable, or contains segments from a newer release.
     pub fn open(dir: &Path, notify: impl Fn() + Send + Sync + 'static) -> Result<Arc<Self>, OpenError> {
         let failed = |source| OpenError::Io { path: dir.to_path_buf(), source };
         std::fs::create_dir_all(dir).map_err(failed)?;
@@ -119,7 +120,7 @@ impl Store {
         for entry in std::fs::read_dir(dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             if is_temporary(&entry.file_name().to_string_lossy()) {
-                // What a crash has left. If it cannot be removed, it only takes space.
+                // Left over from a crash. Failing to remove it only wastes space.
                 drop(std::fs::remove_file(entry.path()).or_else(|_| std::fs::remove_dir_all(entry.path())));
             } else if let Some((segment, len)) = Segment::open(entry.path())? {
                 state.ledger.found(segment.number, len);
@@ -137,8 +138,8 @@ impl Store {
         Ok(Arc::new(Self(shared)))
     }
 
-    /// Adds a record, with one reference to it and a tag of four bits. It can be read at once. `None` if it is longer than
-    /// [`LONGEST`], or if the log has no number for another segment.
+    /// Appends a record with a four-bit tag and one reference. The record is readable immediately. Returns
+    /// `None` if it is longer than [`LONGEST`] or the log has run out of segment numbers.
     pub fn append(&self, tag: u8, record: &[u8]) -> Option<Locator> {
         if record.len() > LONGEST {
             return None;
@@ -171,12 +172,12 @@ impl Store {
         Some(locator)
     }
 
-    /// Counts one more reference to a record. Returns false if its segment is missing or too short.
+    /// Adds a reference to a record. Returns false if its segment is missing or too short.
     pub fn retain(&self, locator: Locator) -> bool {
         self.0.lock().ledger.retain(locator)
     }
 
-    /// Gives up one reference to a record.
+    /// Releases one reference to a record.
     pub fn release(&self, locator: Locator) {
         let mut state = self.0.lock();
         state.ledger.release(locator);
@@ -185,52 +186,53 @@ impl Store {
         }
     }
 
-    /// The random id of a segment, which tells it from others that had its number.
+    /// Returns a segment's random ID, which distinguishes it from earlier segments with the same number.
     #[must_use]
     pub fn id_of(&self, segment: u32) -> Option<u64> {
         self.0.lock().segments.get(&segment).map(|segment| segment.id)
     }
 
-    /// Keeps all records readable that are referred to now or later.
+    /// Returns a pin that keeps every currently or subsequently referenced record readable.
     #[must_use]
     pub fn pin(self: &Arc<Self>) -> Pin {
         Pin { number: self.0.lock().ledger.pin(), store: Arc::clone(self) }
     }
 
-    /// Says that there is no append-only file which could name a segment.
+    /// Declares that no AOF refers to any segment.
     pub fn keep_nothing(&self) {
         self.0.lock().ledger.keep_nothing();
     }
 
-    /// The segments whose live records should be appended anew, ascending. They have `most` records at most, unless one has more.
+    /// Returns the segments to compact, in ascending order. They hold at most `most` records in total, unless
+    /// a single segment holds more.
     #[must_use]
     pub fn victims(&self, most: usize) -> Vec<u32> {
         self.0.lock().ledger.victims(most)
     }
 
-    /// The bytes of all segments.
+    /// Disk usage of all segments.
     #[must_use]
     pub fn space(&self) -> Space {
         self.0.lock().ledger.space()
     }
 
-    /// [`Space::live`], and the bytes that wait in memory for the disk.
+    /// Returns [`Space::live`] and the number of unsynced bytes buffered in memory.
     #[must_use]
     pub fn live_and_pending(&self) -> (u64, u64) {
         let state = self.0.lock();
         (state.ledger.live(), state.appended - state.synced)
     }
 
-    /// The bytes that this process has appended.
+    /// The number of bytes appended by this process.
     #[must_use]
     pub fn appended(&self) -> u64 {
         self.0.lock().appended
     }
 
-    /// Whether so many appended bytes are synced. If not, they are written without delay.
+    /// Whether the first `appended` bytes have been synced. If not, requests an immediate flush.
     ///
     /// # Errors
-    /// If the last attempt to write has failed.
+    /// If the last write attempt failed.
     pub fn has_synced(&self, appended: u64) -> Result<bool, String> {
         let mut state = self.0.lock();
         if state.synced >= appended {
@@ -243,10 +245,10 @@ impl Store {
         state.write_error.clone().map_or(Ok(false), Err)
     }
 
-    /// Waits until at most `pending` of the bytes that were appended so far are not synced.
+    /// Blocks until at most `pending` of the bytes appended so far remain unsynced.
     ///
     /// # Errors
-    /// If the last attempt to write has failed.
+    /// If the last write attempt failed.
     pub fn wait(&self, pending: u64) -> Result<(), String> {
         let wanted = self.appended().saturating_sub(pending);
         while !self.has_synced(wanted)? {
@@ -256,35 +258,35 @@ impl Store {
         Ok(())
     }
 
-    /// Why the disk takes no records at present.
+    /// The error from the last write attempt, if it failed.
     #[must_use]
     pub fn write_error(&self) -> Option<String> {
         self.0.lock().write_error.clone()
     }
 
-    /// Why a record that is referred to cannot be read, and for how long that has been so.
+    /// The read error for a referenced record, if any, and how long it has persisted.
     #[must_use]
     pub fn damage(&self) -> Option<(String, Duration)> {
         self.0.lock().damage.as_ref().map(|(_, why, since)| (why.clone(), since.elapsed()))
     }
 
-    /// The bytes that the file system has free; `None` if it does not say.
+    /// Free space on the file system in bytes, or `None` if it cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         rustix::fs::fstatvfs(&self.0.folder).ok().map(|found| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
-    /// A file beside the segments that disappears when it is closed.
+    /// Creates a temporary file in the log directory that is deleted when closed.
     ///
     /// # Errors
-    /// If the disk refuses.
+    /// If an I/O error occurs.
     pub fn scratch_file(&self) -> io::Result<File> {
         let path = self.0.dir.join(format!("temp-{:016x}", fastrand::u64(..)));
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         std::fs::remove_file(path).map(|()| file)
     }
 
-    /// Calls the function that [`Store::open`] got, for other threads that work on the log.
+    /// Runs the `notify` callback passed to [`Store::open`]. Used by other threads that work on the log.
     pub fn notify(&self) {
         (self.0.notify)();
     }
@@ -298,7 +300,7 @@ fn is_temporary(name: &str) -> bool {
     })
 }
 
-/// While it exists, no segment is deleted that has had a live record since it was made.
+/// While a pin exists, no segment that has had a live record since the pin's creation is deleted.
 #[derive(Debug)]
 pub struct Pin {
     store: Arc<Store>,
@@ -312,12 +314,13 @@ impl Pin {
         &self.store
     }
 
-    /// Keeps these segments beyond the pin, too, because an append-only file may name them from now on.
+    /// Keeps the pinned segments even after the pin is dropped, because an AOF may now refer to them.
     pub fn keep(&self) {
         self.store.0.lock().ledger.keep(self.number, false);
     }
 
-    /// Like [`Pin::keep`], when no earlier append-only file can be loaded any more.
+    /// Like [`Pin::keep`], but stops keeping all other segments. Call this once no earlier AOF can be loaded
+    /// any more.
     pub fn keep_only(&self) {
         self.store.0.lock().ledger.keep(self.number, true);
     }

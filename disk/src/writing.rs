@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use crate::segment::Segment;
 use crate::store::{Shared, State};
 
-/// How many bytes of records are collected before they are written.
+/// Size of a write buffer. Records are batched up to this many bytes before they are written.
 pub(crate) const CHUNK: usize = 256 * 1024;
 
-/// After this time fewer are written, too.
+/// A partly filled buffer is flushed after this delay.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// The pause before an operation that has failed is tried again.
+/// Delay before retrying a failed operation.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Records that follow each other in a segment.
+/// A write buffer that holds consecutive records of one segment.
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub(crate) segment: Arc<Segment>,
@@ -65,7 +65,8 @@ fn next_chunks(shared: &Shared) -> Option<Vec<Arc<Chunk>>> {
     (!state.is_closed).then(|| state.full.iter().cloned().collect())
 }
 
-/// After a failed sync the system may have dropped the bytes. So every attempt writes all of them again.
+/// Writes and syncs `chunks`. Every attempt rewrites all bytes, because the kernel may drop dirty pages after
+/// a failed sync.
 fn write(chunks: &[Arc<Chunk>]) -> Result<(), String> {
     for same in chunks.chunk_by(|a, b| a.segment.number == b.segment.number) {
         let Some(segment) = same.first().map(|chunk| &chunk.segment) else { continue };
@@ -100,6 +101,6 @@ fn delete_dead(shared: &Shared) {
         state.forget_damage();
     }
     drop(state);
-    // A file that cannot be removed now is found at the next start.
+    // A file that cannot be removed now is picked up again at the next startup.
     dead.iter().for_each(|segment| drop(std::fs::remove_file(&segment.path)));
 }

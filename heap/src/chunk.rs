@@ -1,18 +1,18 @@
-//! The addresses of slabs. They come from the system in chunks, which are never unmapped. The first megabyte of a chunk holds the
-//! records of its other slabs, so that the address of a block leads to its records.
+//! Address space for slabs. It is mapped from the OS in aligned chunks, which are never unmapped. The first
+//! megabyte of a chunk holds the metadata for its slabs, so a block's metadata can be found from its address.
 
 use std::ops::Range;
 use std::ptr::{self, NonNull};
 
 use super::slab::{SLAB, Slab};
 
-/// The bytes of a chunk. Its address is a multiple of this.
+/// Size and alignment of a chunk.
 const CHUNK: usize = 64 * SLAB;
 
-/// The lists in which a slab can be at the same time.
+/// Number of lists that a slab can be on at the same time.
 pub(super) const LISTS: usize = 2;
 
-/// The neighbours in each list, and the records. With all bytes zero it is in no list.
+/// A slab's list links and metadata. An all-zero record is not on any list.
 #[repr(C, align(64))]
 struct Record {
     links: [Links; LISTS],
@@ -27,13 +27,14 @@ struct Links {
     next: Option<Handle>,
 }
 
-/// A slab. Its records belong to whoever holds the lock of its class or of the pool, or has just taken it from one of them. Handles
-/// must be used by that owner only; this is why they stay within this crate.
+/// A handle to a slab. The slab's metadata is owned by the thread that holds the lock of its class or of the
+/// pool, or that has just removed the slab from either. Only the owner may use the handle, which is why
+/// handles are private to this crate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(transparent)]
 pub(super) struct Handle(NonNull<Record>);
 
-// SAFETY: the records are plain data, and only one thread owns them at a time.
+// SAFETY: the metadata is plain data, and only one thread owns it at a time.
 unsafe impl Send for Handle {}
 
 impl Handle {
@@ -56,10 +57,10 @@ impl Handle {
         self.0.as_ptr().cast::<u8>().wrapping_sub(within).wrapping_add(within / size_of::<Record>() * SLAB)
     }
 
-    /// Reads or changes the records. `with` must not reach them by another handle.
+    /// Gives access to the slab's metadata. `with` must not access the same metadata through another handle.
     #[inline(always)]
     pub(super) fn with<R>(self, with: impl FnOnce(&mut Slab) -> R) -> R {
-        // SAFETY: the caller owns the records, and they stay mapped.
+        // SAFETY: the caller owns the metadata, and it is never unmapped.
         with(unsafe { &mut (*self.0.as_ptr()).slab })
     }
 
@@ -69,15 +70,16 @@ impl Handle {
         unsafe { &mut (*self.0.as_ptr()).links }.get_mut(LIST).map(with).unwrap_or_default()
     }
 
-    /// Has the system map these pages now. Before Linux 5.14 it refuses, and maps each at its first use. Anybody may call this.
+    /// Prefaults `pages`. Before Linux 5.14 the call fails, and each page is faulted in on first use. The
+    /// caller need not own the slab.
     pub(super) fn populate(self, pages: Range<usize>) {
-        // SAFETY: the pages are the slab's, and keep their contents.
+        // SAFETY: the pages belong to this slab, and their contents are preserved.
         unsafe {
             libc::madvise(self.start().add(pages.start).cast(), pages.len(), libc::MADV_POPULATE_WRITE)
         };
     }
 
-    /// Returns the pages without blocks to the system.
+    /// Returns pages that contain no live blocks to the OS.
     pub(super) fn purge(self) {
         let release = |pages: Range<usize>| {
             // SAFETY: these are whole pages of the slab, and no block in them is in use.
@@ -87,52 +89,53 @@ impl Handle {
     }
 }
 
-/// Slabs that were never used.
+/// A supply of slabs that have never been used.
 pub(super) struct Fresh(Option<Handle>);
 
 impl Fresh {
     pub(super) const NONE: Self = Self(None);
 
-    /// The next slab; `None` if the system has no more addresses.
+    /// Returns the next slab, or `None` if the address space is exhausted.
     pub(super) fn take(&mut self) -> Option<Handle> {
         // SAFETY: the second megabyte of a chunk is its first slab.
         let slab = self.0.or_else(|| Some(unsafe { Handle::of(map()?.add(SLAB)) }.0))?;
         let next = slab.start().wrapping_add(SLAB);
-        // SAFETY: `next` is in the same chunk, unless it is where a chunk begins.
+        // SAFETY: `next` is in the same chunk unless it falls on a chunk boundary.
         self.0 = (!next.addr().is_multiple_of(CHUNK)).then(|| unsafe { Handle::of(next) }.0);
         Some(slab)
     }
 }
 
-/// The bytes of a page of the system.
+/// The OS page size in bytes.
 pub(super) fn page_size() -> usize {
-    // SAFETY: it only reads a number.
+    // SAFETY: `sysconf` only reads a system setting.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(SLAB)
 }
 
 /// Maps a chunk. It takes no memory until it is touched.
 fn map() -> Option<*mut u8> {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: a new mapping, of which the parts before and after an aligned chunk are unmapped again.
+    // SAFETY: this creates a new mapping, and only unmaps its excess before and after the aligned chunk.
     unsafe {
         let mapped = libc::mmap(ptr::null_mut(), 2 * CHUNK, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0);
         if mapped == libc::MAP_FAILED {
             return None;
         }
-        // The highest chunk, which can adjoin the last one: the system then counts them as one mapping.
+        // Use the highest aligned chunk. It may be adjacent to the previous chunk, so that the kernel merges
+        // the two mappings.
         let before = CHUNK - mapped.addr() % CHUNK;
         let chunk = mapped.add(before);
         libc::munmap(mapped, before);
         if before < CHUNK {
             libc::munmap(chunk.add(CHUNK), CHUNK - before);
         }
-        // One block would keep a huge page resident.
+        // Disable huge pages, because a single live block would keep a whole huge page resident.
         libc::madvise(chunk, CHUNK, libc::MADV_NOHUGEPAGE);
         Some(chunk.cast())
     }
 }
 
-/// A list of slabs that needs no memory. A slab is in at most one list with the number `LIST`.
+/// An intrusive list of slabs. A slab can be on at most one list for each value of `LIST`.
 pub(super) struct List<const LIST: usize> {
     first: Option<Handle>,
     len: usize,
@@ -151,7 +154,7 @@ impl<const LIST: usize> List<LIST> {
         self.first
     }
 
-    /// Whether a slab is in this list. It must not be in another one with the same number.
+    /// Whether a slab is on this list. The slab must not be on another list with the same `LIST`.
     #[inline(always)]
     pub(super) fn has(&self, slab: Handle) -> bool {
         self.first == Some(slab) || slab.link::<LIST, _>(|links| links.previous.is_some())
@@ -161,7 +164,7 @@ impl<const LIST: usize> List<LIST> {
         std::iter::successors(self.first, |slab| slab.link::<LIST, _>(|links| links.next))
     }
 
-    /// Makes a slab the first one.
+    /// Pushes a slab onto the front of the list.
     pub(super) fn push(&mut self, slab: Handle) {
         let next = self.first.replace(slab);
         slab.link::<LIST, _>(|links| *links = Links { previous: None, next });
@@ -171,7 +174,7 @@ impl<const LIST: usize> List<LIST> {
         self.len += 1;
     }
 
-    /// Removes a slab that is in this list.
+    /// Removes a slab, which must be on this list.
     pub(super) fn remove(&mut self, slab: Handle) {
         let (previous, next) = slab.link::<LIST, _>(|links| (links.previous.take(), links.next.take()));
         match previous {

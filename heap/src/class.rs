@@ -1,13 +1,14 @@
-//! Size classes: one for every 16 bytes up to a kilobyte, and 32 for each doubling from there on. So rounding adds 3 % at most.
+//! Size classes. They are spaced 16 bytes apart up to 1 kB. Above that, there are 32 per power of two, so
+//! rounding wastes at most 3 %.
 
-/// The largest block of a slab.
+/// The largest block size served from slabs.
 pub(super) const LARGEST: usize = 64 * 1024;
 /// Every block is aligned to this, and its size is a multiple of it.
 pub(super) const ALIGN: usize = 16;
 /// The number of classes.
 pub(super) const CLASSES: usize = of(LARGEST) + 1;
 
-/// Classes for each doubling, as a power of two.
+/// Log2 of the number of classes per power of two.
 const STEPS: u32 = 5;
 
 /// The class of a block of 1 to [`LARGEST`] bytes.
@@ -18,7 +19,7 @@ pub(super) const fn of(bytes: usize) -> usize {
     ((shift as usize) << STEPS) + (units >> shift)
 }
 
-/// The bytes of each block of a class.
+/// The block size of a class, in bytes.
 pub(super) const fn size(class: usize) -> usize {
     let shift = (class >> STEPS).saturating_sub(1);
     ((class - (shift << STEPS) + 1) << shift) * ALIGN

@@ -1,12 +1,16 @@
-//! The node's allocator. Unlike the system's, it says which blocks are worth moving, so that the data can be compacted.
+//! The node's allocator. Unlike the system allocator, it reports which blocks are worth moving, which enables
+//! defragmentation.
 //!
-//! Blocks of up to 64 kB lie in slabs, each of one size class. A block has no header, and a hole fits any block of its class. So moving
-//! a byte frees a byte. A new block always takes the first hole: in the first slab of its class, at the lowest address. To compact a
-//! class, [`Heap::plan`] puts its fullest slabs first, and names the blocks that lie behind the last hole. Their owner copies them.
+//! Blocks of up to 64 kB are served from slabs, each dedicated to one size class. Blocks have no header, and
+//! any free block fits any allocation of its class, so every byte moved frees a byte. Allocation is
+//! first-fit: it takes the lowest free address in the first slab of the class. To defragment a class,
+//! [`Heap::plan`] orders its slabs fullest first, and selects the blocks that lie beyond the space needed for
+//! all live blocks. Their owners then reallocate them.
 //!
-//! Larger blocks come from the system's allocator. They are never moved, since a hole between them consists of whole pages.
+//! Larger blocks come from the system allocator. They are never moved, because the gaps between them consist
+//! of whole pages.
 
-#![expect(unsafe_code, reason = "an allocator")]
+#![expect(unsafe_code, reason = "an allocator needs raw pointers")]
 
 mod chunk;
 mod class;
@@ -23,10 +27,11 @@ use chunk::{Fresh, Handle, List};
 use class::{ALIGN, CLASSES, LARGEST};
 use slab::SLAB;
 
-/// How many empty slabs keep their pages for the next class that needs a slab.
+/// Number of empty slabs kept resident for reuse by any class.
 const WARM: usize = 4;
 
-/// A class maps this part of its size in advance, if that is within these bytes.
+/// A growing class prefaults 1/`AHEAD_PART` of its size, capped at `AHEAD.end` bytes. Amounts below
+/// `AHEAD.start` are skipped.
 const AHEAD_PART: usize = 512;
 const AHEAD: Range<usize> = 16 * 1024..128 * 1024;
 
@@ -34,7 +39,7 @@ const AHEAD: Range<usize> = 16 * 1024..128 * 1024;
 struct Class {
     /// The slabs that have a free block, in the order in which they are filled.
     open: List<0>,
-    /// The slabs that may have resident pages without a block.
+    /// The slabs that may have resident pages with no live blocks.
     unpurged: List<1>,
     /// The number of blocks that are in use.
     live: usize,
@@ -47,23 +52,24 @@ struct Pool {
     fresh: Fresh,
 }
 
-/// The state of the allocator. Nothing allocates while it holds one of these locks, and the pool is locked last.
+/// The allocator state. Code must not allocate while holding any of these locks. Lock order: a class first,
+/// then the pool.
 pub struct Heap {
     classes: [Mutex<Class>; CLASSES],
     pool: Mutex<Pool>,
-    /// The bytes in use that come from the system's allocator.
+    /// Bytes currently allocated from the system allocator.
     large: AtomicU64,
     grown: AtomicU64,
 }
 
-/// The heap of [`Allocator`].
+/// The heap behind [`Allocator`].
 pub static HEAP: Heap = Heap::new();
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The class of a block; `None` if it comes from the system's allocator.
+/// Returns the size class for a layout, or `None` if the system allocator serves it.
 #[inline(always)]
 fn class_of(size: usize, align: usize) -> Option<usize> {
     (size <= LARGEST && align <= ALIGN).then(|| class::of(size))
@@ -72,12 +78,12 @@ fn class_of(size: usize, align: usize) -> Option<usize> {
 /// The blocks that are worth moving.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// By the number of a slab: the offset from which on its blocks should move.
+    /// Maps a slab number to the offset of the first block that should move.
     slabs: hashbrown::HashMap<usize, usize>,
 }
 
 impl Plan {
-    /// Whether the block at this address should be copied into a new one.
+    /// Whether the block at `address` should be reallocated.
     #[must_use]
     pub fn moves(&self, address: usize) -> bool {
         self.slabs.get(&(address / SLAB)).is_some_and(|from| address % SLAB >= *from)
@@ -85,7 +91,7 @@ impl Plan {
 }
 
 impl Class {
-    /// Puts the fullest slabs first, as far as sixteenths tell them apart.
+    /// Orders the open slabs fullest first, using 16 occupancy buckets.
     fn sort(&mut self) {
         let mut by_share = [List::<0>::EMPTY; 16];
         while let Some(slab) = self.open.pop() {
@@ -99,9 +105,10 @@ impl Class {
         }
     }
 
-    /// Adds the slabs with blocks that should move, each with the offset of the first such block, as far as `found` has room.
+    /// Adds each slab that has blocks to move, with the offset of the first such block, to `found`. Never
+    /// grows `found` beyond its capacity.
     fn plan(&mut self, size: usize, found: &mut Vec<(usize, usize)>) {
-        /// Less than this is not worth any move.
+        /// Reclaiming less than this is not worth moving any blocks.
         const LITTLE: usize = 16 * 1024;
         self.sort();
         let sum =
@@ -118,7 +125,8 @@ impl Class {
                 moved += behind * size;
             }
         }
-        // Holes of large blocks are mostly whole pages, which are returned without a move.
+        // In large size classes, most free space is whole pages, which can be released without moving
+        // anything.
         if holes < LITTLE.max(self.live * size / 200).max(moved / 4) {
             found.clear();
         }
@@ -135,20 +143,20 @@ impl Heap {
         }
     }
 
-    /// The bytes of all blocks that are in use; 0 in a program that has another allocator.
+    /// Total size of all live blocks in bytes, or 0 if the binary uses a different allocator.
     pub fn allocated(&self) -> u64 {
         let small =
             self.classes.iter().enumerate().map(|(class, slabs)| lock(slabs).live * class::size(class));
         small.sum::<usize>() as u64 + self.large.load(Relaxed)
     }
 
-    /// A count that rises by at least each byte that the heap takes from the system, and never falls.
+    /// A monotonic counter that increases by at least the number of bytes that the heap obtains from the OS.
     #[inline(always)]
     pub fn grown(&self) -> u64 {
         self.grown.load(Relaxed)
     }
 
-    /// Chooses the blocks to move, and the holes that new blocks fill first.
+    /// Selects the blocks to move, and reorders the slabs so that new blocks fill the right gaps first.
     pub fn plan(&self) -> Plan {
         let (mut plan, mut found) = (Plan::default(), Vec::new());
         for (class, slabs) in self.classes.iter().enumerate() {
@@ -160,10 +168,10 @@ impl Heap {
         plan
     }
 
-    /// Returns pages without blocks to the system. Each step of the iterator does so for one slab.
+    /// Returns unused pages to the OS. Each step of the iterator purges one slab.
     pub fn purge(&self) -> impl Iterator<Item = ()> + Send {
         let of_classes = self.classes.iter().flat_map(|slabs| {
-            // Counted beforehand, because blocks may be freed all the time.
+            // Fix the count up front, because concurrent frees can keep adding slabs.
             let count = lock(slabs).unpurged.len();
             (0..count).map_while(|_| {
                 let mut slabs = lock(slabs);
@@ -196,7 +204,8 @@ impl Heap {
         Some(slab.start().wrapping_add(offset))
     }
 
-    /// Counts the new pages of a block. A large class maps further ones with them, which takes half the time of a fault for each.
+    /// Accounts for a block's newly resident pages. A class with many live bytes also prefaults the following
+    /// pages, which takes half as long as faulting each one.
     #[inline(never)]
     fn grow(
         &self,
@@ -218,7 +227,7 @@ impl Heap {
         self.grown.fetch_add(grown as u64, Relaxed);
     }
 
-    /// Gives a class one more slab.
+    /// Adds a slab to a class.
     #[cold]
     fn enlarge(&self, slabs: &mut Class, class: usize) -> Option<Handle> {
         let mut pool = lock(&self.pool);
@@ -234,7 +243,7 @@ impl Heap {
     #[inline(always)]
     unsafe fn free(&self, class: usize, block: *mut u8) {
         let Some(mut slabs) = self.classes.get(class).map(lock) else { return };
-        // SAFETY: the block is one of a slab.
+        // SAFETY: the block belongs to a slab.
         let (slab, offset) = unsafe { Handle::of(block) };
         let (was_full, left) = slab.with(|slab| {
             slab.free(offset);
@@ -267,7 +276,7 @@ impl Heap {
         lock(&self.pool).purged.push(slab);
     }
 
-    /// Counts a block of the system's allocator that had `old` bytes and has `new` ones, unless the allocation has failed.
+    /// Accounts for a system allocation that changed from `old` to `new` bytes, unless the allocation failed.
     fn count_large(&self, block: *mut u8, old: usize, new: usize) -> *mut u8 {
         if !block.is_null() {
             self.large.fetch_add((new as u64).wrapping_sub(old as u64), Relaxed);
@@ -277,14 +286,15 @@ impl Heap {
     }
 }
 
-// SAFETY: a block is handed out once until it is freed, has at least the size of its class, and lies at a multiple of that size in its
-// slab. The layout alone decides who serves a block, so it goes back to where it came from.
+// SAFETY: a block is never handed out again before it is freed. It is at least as large as its class size,
+// and starts at a multiple of that size within its slab. The layout alone selects the allocator, so a block
+// always returns to the allocator that it came from.
 unsafe impl GlobalAlloc for Heap {
     #[inline(always)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match class_of(layout.size(), layout.align()) {
             Some(class) => self.take(class).unwrap_or(std::ptr::null_mut()),
-            // SAFETY: here and below, the caller's promises are passed on.
+            // SAFETY: here and below, the caller upholds the `GlobalAlloc` contract.
             None => self.count_large(unsafe { System.alloc(layout) }, 0, layout.size()),
         }
     }
@@ -325,11 +335,11 @@ unsafe impl GlobalAlloc for Heap {
     }
 }
 
-/// The allocator with which a node can compact its data. A program installs it as its `#[global_allocator]`.
+/// The allocator that lets a node defragment its data. Install it as the binary's `#[global_allocator]`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Allocator;
 
-// SAFETY: every call goes to the one heap.
+// SAFETY: every call is forwarded to the same global heap.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         unsafe { HEAP.alloc(layout) }

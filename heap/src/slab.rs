@@ -1,17 +1,19 @@
-//! The records of a slab: a megabyte of addresses that is cut into blocks of one size. They say which blocks are in use, and
-//! which pages of the system are resident. The records lie outside of the slab, so any page without a block can be returned.
+//! Slab metadata. A slab is one megabyte of address space, divided into blocks of a single size. The metadata
+//! tracks which blocks are in use and which pages are resident. It is stored outside the slab, so any page
+//! without live blocks can be returned to the OS.
 
 use std::ops::Range;
 
-/// The bytes of a slab. Its address is a multiple of this.
+/// Size and alignment of a slab.
 pub(super) const SLAB: usize = 1 << 20;
 
-/// The most blocks of a slab. Slabs of the smallest blocks leave the rest of their addresses untouched.
+/// Maximum number of blocks per slab. Slabs of the smallest classes leave the rest of their address space
+/// untouched.
 const BLOCKS: usize = 16 * 1024;
-/// The most pages of a slab: no system has pages below 4 kB.
+/// Maximum number of pages per slab, given that no system has pages smaller than 4 kB.
 const PAGES: usize = SLAB / 4096;
 
-/// A row of `64 * WORDS` bits.
+/// A bitmap of `64 * WORDS` bits.
 #[derive(Debug)]
 struct Bits<const WORDS: usize>([u64; WORDS]);
 
@@ -33,7 +35,7 @@ impl<const WORDS: usize> Bits<WORDS> {
         }
     }
 
-    /// How many bits of a range are set.
+    /// Counts the set bits in a range.
     fn count(&self, bits: Range<usize>) -> usize {
         let below = |bit: usize, word: usize| match bit.saturating_sub(word * 64) {
             64.. => u64::MAX,
@@ -44,26 +46,26 @@ impl<const WORDS: usize> Bits<WORDS> {
     }
 }
 
-/// The records of a slab. With all bytes zero they are those of an empty slab that was never touched.
+/// A slab's metadata. The all-zero value describes an empty, untouched slab.
 #[derive(Debug)]
 #[repr(C)]
 pub(super) struct Slab {
-    /// The bytes of a block.
+    /// Block size in bytes.
     size: u32,
-    /// 2³² divided by `size` and rounded up, to divide by multiplying.
+    /// 2³² divided by `size`, rounded up. Used to replace division with multiplication.
     inverse: u32,
     capacity: u16,
     live: u16,
-    /// The bytes of a page of the system, as a power of two.
+    /// Log2 of the OS page size.
     page_bits: u32,
-    /// The words of `used` that have no free block.
+    /// One bit per word of `used`, set if that word has no free block.
     full: Bits<{ BLOCKS / 64 / 64 }>,
     resident: Bits<{ PAGES / 64 }>,
     used: Bits<{ BLOCKS / 64 }>,
 }
 
 impl Slab {
-    /// Cuts an empty slab into blocks of `size` bytes.
+    /// Divides an empty slab into blocks of `size` bytes.
     pub(super) fn cut(&mut self, size: usize, page: usize) {
         self.size = size as u32;
         self.inverse = (1_u64 << 32).div_ceil(size as u64) as u32;
@@ -82,17 +84,18 @@ impl Slab {
         self.capacity.into()
     }
 
-    /// How many blocks from this index on are in use.
+    /// Counts the live blocks at or after `index`.
     pub(super) fn live_from(&self, index: usize) -> usize {
         self.used.count(index..self.capacity())
     }
 
-    /// The bytes that the slab has from the system.
+    /// The slab's resident memory in bytes.
     pub(super) fn resident(&self) -> usize {
         self.resident.count(0..PAGES) << self.page_bits
     }
 
-    /// Takes the first free block, of which there must be one. Returns its offset, and the bytes that become resident by it.
+    /// Allocates the first free block. The slab must not be full. Returns the block's offset and the number
+    /// of newly resident bytes.
     #[inline(always)]
     pub(super) fn take(&mut self) -> (usize, usize) {
         let open = self.full.0.iter().position(|word| *word != u64::MAX).unwrap_or(0);
@@ -107,7 +110,7 @@ impl Slab {
         (offset, self.touch(offset..offset + self.size as usize))
     }
 
-    /// Counts the pages of these offsets as resident. Returns the bytes that were not.
+    /// Marks the pages that cover `offsets` as resident. Returns the number of newly resident bytes.
     #[inline(always)]
     fn touch(&mut self, offsets: Range<usize>) -> usize {
         let mut grown = 0;
@@ -120,8 +123,8 @@ impl Slab {
         grown
     }
 
-    /// Counts up to `ahead` bytes behind the block at `offset` as resident. Returns the offsets of their pages and the block's, and the
-    /// bytes that were not resident.
+    /// Marks up to `ahead` bytes after the block at `offset` as resident. Returns the affected range,
+    /// including the block's own pages, and the number of newly resident bytes.
     pub(super) fn touch_ahead(&mut self, offset: usize, ahead: usize) -> (Range<usize>, usize) {
         let size = self.size as usize;
         let pages =
@@ -138,7 +141,7 @@ impl Slab {
         self.live -= 1;
     }
 
-    /// Calls `release` for each run of resident pages that no block in use touches, with its offsets.
+    /// Calls `release` with the offset range of each run of resident pages that overlaps no live block.
     pub(super) fn purge(&mut self, mut release: impl FnMut(Range<usize>)) {
         let (size, bits) = (self.size as usize, self.page_bits);
         let mut run = 0;

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A block that is filled with one byte, and checks that when it is freed.
+/// A block filled with a repeated byte, which is verified when the block is freed.
 struct Block<'a> {
     heap: &'a Heap,
     start: *mut u8,

@@ -1,7 +1,8 @@
-//! Lets webpki check certificates that OpenSSL takes and webpki does not: those of X.509 v1, those of a peer that say `CA:TRUE`, and
-//! those with critical policies.
+//! Lets webpki verify certificates that OpenSSL accepts but webpki rejects: X.509 v1 certificates, end-entity
+//! certificates with `CA:TRUE`, and certificates with critical policies.
 //!
-//! webpki gets a copy without these traits, and checks it like any other. The issuer's signature is checked against the original.
+//! webpki verifies an adapted copy without these properties in the usual way. The issuer's signature is
+//! checked against the original.
 
 use pkcs8::der::asn1::{AnyRef, ObjectIdentifier};
 use pkcs8::der::{Encode, Tag, TagNumber, Tagged};
@@ -20,7 +21,7 @@ const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNum
 const BASIC_CONSTRAINTS: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.19");
 const POLICIES: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.32");
 
-/// A certificate for webpki.
+/// A certificate adapted for webpki.
 #[derive(Debug)]
 pub(crate) struct Adapted {
     pub der: CertificateDer<'static>,
@@ -29,17 +30,19 @@ pub(crate) struct Adapted {
 }
 
 impl Adapted {
-    /// The certificate of a peer itself.
+    /// Adapts a peer's end-entity certificate.
     pub fn end_entity(original: &CertificateDer<'_>) -> Self {
         Self::new(original, parsed(original).is_some_and(|certificate| certificate.is_ca()))
     }
 
-    /// A certificate between that of a peer and its CA. One of v1 stays unable to sign, since it does not say `CA:TRUE`.
+    /// Adapts an intermediate certificate. A v1 certificate still cannot act as an issuer, because it lacks
+    /// `CA:TRUE`.
     pub fn intermediate(original: &CertificateDer<'_>) -> Self {
         Self::new(original, false)
     }
 
-    /// Whether the signature of `certificate` is checked against the original of this one.
+    /// Whether `certificate` matches this adapted copy, so that its signature is checked against the
+    /// original.
     pub fn stands_for(&self, certificate: &CertificateDer<'_>) -> bool {
         let signed = || der::sequence(certificate)?.first()?.to_der().ok();
         self.signed.as_ref().is_some_and(|(new, _)| signed().is_none_or(|signed| signed == *new))
@@ -75,7 +78,7 @@ fn extension(extension: AnyRef<'_>, drops_ca: bool) -> Option<Vec<u8>> {
     let is = |id: &AnyRef<'_>, oid: ObjectIdentifier| id.decode_as() == Ok(oid);
     match der::elements(extension.value())?.as_slice() {
         [id, ..] if drops_ca && is(id, BASIC_CONSTRAINTS) => Some(Vec::new()),
-        // No policy is asked for, so each one will do.
+        // No specific policy is required, so any policy is acceptable.
         [id, _critical, value] if is(id, POLICIES) => {
             der::tagged(Tag::Sequence, &der::joined(&[*id, *value])?)
         }
@@ -106,7 +109,7 @@ impl SignatureVerificationAlgorithm for OfOriginal<'_> {
     }
 }
 
-/// Checks that the holder of a certificate has signed a handshake of TLS 1.2.
+/// Verifies a TLS 1.2 handshake signature against a certificate.
 pub(crate) fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -115,7 +118,7 @@ pub(crate) fn verify_tls12_signature(
     crypto::verify_tls12_signature(message, &Adapted::new(certificate, false).der, signature, &ALGORITHMS)
 }
 
-/// Checks that the holder of a certificate has signed a handshake of TLS 1.3.
+/// Verifies a TLS 1.3 handshake signature against a certificate.
 pub(crate) fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,

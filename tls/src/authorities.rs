@@ -1,4 +1,4 @@
-//! The CAs that a program trusts, and the check that a certificate comes from one of them.
+//! Trusted CAs and certificate chain verification.
 
 use std::cell::Cell;
 
@@ -15,12 +15,12 @@ use crate::error::Refusal;
 use crate::provider::ALGORITHMS;
 use crate::{Unreadable, pem};
 
-/// Whose certificates CAs are trusted for.
+/// The kind of peer certificate that a CA is trusted to issue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Those of servers.
+    /// Server certificates.
     Servers,
-    /// Those of clients.
+    /// Client certificates.
     Clients,
 }
 
@@ -37,10 +37,10 @@ impl Purpose {
 #[derive(Clone, Debug)]
 pub struct Authorities {
     purpose: Purpose,
-    /// Each has the anchor with the same index.
+    /// The CA certificates, in the same order as `anchors`.
     certificates: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
-    /// The public keys of certificates that the file has, and does not trust for the purpose.
+    /// Public keys of the certificates that the file marks as untrusted for this purpose.
     distrusted: Vec<Vec<u8>>,
 }
 
@@ -62,10 +62,10 @@ impl Authorities {
         Ok(Self { purpose, certificates, anchors, distrusted: Vec::new() })
     }
 
-    /// Trusts the certificates of a PEM file, as far as the settings of a `TRUSTED CERTIFICATE` allow.
+    /// Trusts the certificates in a PEM file, subject to the trust settings of any `TRUSTED CERTIFICATE`.
     ///
     /// # Errors
-    /// If the file is damaged, or has no such certificate.
+    /// If the file is malformed or contains no trusted certificate.
     pub fn read(file: &[u8], purpose: Purpose) -> Result<Self, Unreadable> {
         let (trusted, others): (Vec<_>, Vec<_>) =
             pem::entries(file)?.into_iter().partition(|entry| entry.is_trusted_for(purpose));
@@ -87,7 +87,7 @@ impl Authorities {
     /// The trusted certificates as plain PEM.
     ///
     /// # Errors
-    /// If the file also distrusts one, which plain PEM cannot say.
+    /// If the file also distrusts a certificate, which plain PEM cannot express.
     pub fn to_pem(&self) -> Result<String, Unreadable> {
         self.distrusted
             .is_empty()
@@ -99,10 +99,11 @@ impl Authorities {
         self.anchors.iter().map(|anchor| DistinguishedName::in_sequence(&anchor.subject)).collect()
     }
 
-    /// Checks that a certificate is valid, and is signed by one of the CAs or is one of them. Its names are not checked.
+    /// Verifies that a certificate is valid, and either chains to a trusted CA or is itself trusted. Host
+    /// names are not checked.
     ///
     /// # Errors
-    /// Why it is not trusted.
+    /// If the certificate is not trusted.
     pub fn verify(
         &self,
         certificate: &CertificateDer<'_>,
@@ -112,7 +113,8 @@ impl Authorities {
         self.verify_as(certificate, between, now, false)
     }
 
-    /// Like [`Self::verify`]. `by_common_name` says that the certificate's common name stands in for its missing DNS names.
+    /// Like [`Self::verify`]. Set `by_common_name` if the certificate has no DNS names and is matched by its
+    /// common name instead.
     pub(crate) fn verify_as(
         &self,
         certificate: &CertificateDer<'_>,
@@ -157,7 +159,8 @@ impl Authorities {
             own.verify_for_usage(&algorithms, &self.anchors, &between, now, usage, None, Some(&further))
                 .map(drop)
         });
-        // Often a server and all its clients share one self-signed certificate. Its dates were checked before all else.
+        // A server and its clients often share one self-signed certificate. webpki has already checked its
+        // validity period.
         let is_trusted = || self.certificates.iter().any(|trusted| trusted == certificate);
         match outcome {
             Ok(()) => Ok(()),
@@ -171,7 +174,7 @@ impl Authorities {
         }
     }
 
-    /// The checks of OpenSSL that webpki leaves out, for a path that webpki would not take as it is.
+    /// Runs the additional checks that OpenSSL performs, for a path that webpki would not accept unmodified.
     fn check_as_openssl(&self, path: &VerifiedPath<'_>, now: UnixTime) -> Result<(), Refusal> {
         let own = path.end_entity().der();
         if !parsed(&own).is_some_and(|own| self.allows_handshakes(&own)) {
@@ -204,7 +207,7 @@ impl Authorities {
     fn check_issuer(&self, issuer: &X509Certificate<'_>) -> Result<(), Refusal> {
         let serves = self.purpose == Purpose::Servers;
         issuer.iter_extensions().try_for_each(|extension| match extension.parsed_extension() {
-            // OpenSSL applies them to common names, too.
+            // OpenSSL also applies name constraints to common names.
             ParsedExtension::NameConstraints(_) => Err(Refusal::Constrained),
             ParsedExtension::KeyUsage(usage) if !usage.key_cert_sign() => Err(Refusal::Usage),
             ParsedExtension::ExtendedKeyUsage(usage)
@@ -222,7 +225,7 @@ impl Authorities {
     }
 }
 
-/// Whether a trusted certificate may sign now, through so many intermediate ones.
+/// Whether a trusted certificate can act as a root at `now`, with `between` intermediates below it.
 fn may_be_root(root: &X509Certificate<'_>, between: usize, now: UnixTime) -> bool {
     let valid = root.validity().not_before.timestamp()..=root.validity().not_after.timestamp();
     let is_ca = match root.basic_constraints() {
@@ -257,7 +260,7 @@ const fn is_about_issuer(error: &webpki::Error) -> bool {
     )
 }
 
-/// The error of rustls for one of webpki. It decides which alert the peer gets.
+/// Maps a webpki error to a rustls error, which determines the alert sent to the peer.
 fn refused(error: webpki::Error) -> Error {
     use webpki::Error as Webpki;
     match error {

@@ -1,24 +1,25 @@
-//! The file that the operator writes for the nodes of a cluster with TLS (`kv-tls-file`).
+//! The TLS configuration file that the operator writes for a cluster's nodes (`kv-tls-file`).
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Everything that a node needs for TLS. One file holds all of it, so a node never sees half of a change.
+/// A node's complete TLS configuration. It is stored in a single file, so a node never sees a partial update.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bundle {
-    /// Counts the changes, so that no two versions of the file have the same digest.
+    /// Incremented on every change, so that no two versions of the file have the same digest.
     pub revision: u64,
     /// Which connections use TLS.
     pub mode: Mode,
-    /// The certificate of the nodes, followed by intermediate ones, in PEM.
+    /// The node certificate followed by any intermediates, in PEM format.
     pub certificate: String,
-    /// The key of the certificate, in PEM.
+    /// The certificate's private key, in PEM format.
     pub key: String,
-    /// The certificates that other nodes may show during a renewal, in PEM. The first certificate of each text counts.
+    /// Certificates that other nodes may present during a renewal, in PEM format. Only the first certificate
+    /// in each string is used.
     pub peers: Vec<String>,
-    /// How the certificates of clients are checked; `None` if clients are not asked for one.
+    /// How client certificates are verified, or `None` if they are not requested.
     pub clients: Option<ClientCertificates>,
 }
 
@@ -31,34 +32,35 @@ impl fmt::Debug for Bundle {
     }
 }
 
-/// Which connections use TLS. Nodes in neighbouring modes understand each other, and the first mode understands nodes without TLS.
+/// Which connections use TLS. Nodes in adjacent modes can communicate, and the first mode is compatible with
+/// nodes that have TLS disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Mode {
-    /// Nodes accept TLS and plaintext. Operator and nodes connect in plaintext.
+    /// Nodes accept both TLS and plaintext. The operator and nodes connect in plaintext.
     Accept,
-    /// Nodes accept TLS and plaintext. Operator and nodes connect by TLS.
+    /// Nodes accept both TLS and plaintext. The operator and nodes connect over TLS.
     Prefer,
     /// Nodes accept only TLS.
     Require,
 }
 
-/// How the certificates of clients are checked.
+/// How client certificates are verified.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClientCertificates {
-    /// The CAs that sign them, in PEM.
+    /// The CAs that issue client certificates, in PEM format.
     pub authorities: String,
-    /// Whether a client without a certificate is refused.
+    /// Whether clients without a certificate are rejected.
     pub required: bool,
-    /// The part of a certificate that names the client's user; `None` if all clients log in by password.
+    /// The certificate field that identifies the user, or `None` if all clients authenticate with a password.
     pub user_from: Option<UserFrom>,
 }
 
-/// The part of a client's certificate that names its user.
+/// The client certificate field that identifies the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserFrom {
-    /// The common name of the subject.
+    /// The subject's common name.
     CommonName,
-    /// The first URI among the alternative names for which a user exists.
+    /// The first URI subject alternative name that matches an existing user.
     Uri,
 }

@@ -1,35 +1,35 @@
-//! What a certificate says (X.509), for reports, and for finding out whom it names.
+//! Extracts X.509 certificate fields for reporting and for identifying the subject.
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The parts of a certificate that operator and nodes look at.
+/// The certificate fields that the operator and nodes use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// The serial number in hex digits, as `openssl x509 -serial` prints it.
+    /// The serial number in hexadecimal, as printed by `openssl x509 -serial`.
     pub serial: String,
-    /// From when on it is valid, in seconds since 1970.
+    /// Start of the validity period, in Unix seconds.
     pub begins: i64,
-    /// Until when it is valid, in seconds since 1970.
+    /// End of the validity period, in Unix seconds.
     pub ends: i64,
-    /// The first common name of its subject.
+    /// The subject's first common name.
     pub common_name: Option<String>,
-    /// Its DNS names, in lower case.
+    /// The DNS subject alternative names, in lower case.
     pub dns_names: Vec<String>,
-    /// Its URIs, in order.
+    /// The URI subject alternative names, in order.
     pub uris: Vec<String>,
 }
 
-/// Why a text is no certificate.
+/// Why the input is not a valid certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no certificate: {0}")]
 pub struct NoCertificate(String);
 
 impl Certificate {
-    /// Reads a certificate in DER, the binary form.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// If it is none.
+    /// If the input is not a valid certificate.
     pub fn of_der(der: &[u8]) -> Result<Self, NoCertificate> {
         let (_, parsed) = X509Certificate::from_der(der).map_err(|error| NoCertificate(error.to_string()))?;
         let others = parsed.subject_alternative_name().ok().flatten();
@@ -53,17 +53,17 @@ impl Certificate {
         })
     }
 
-    /// Reads all certificates of a PEM text. Keys and other parts of the text are skipped.
+    /// Parses all certificates in PEM data, skipping keys and other sections.
     ///
     /// # Errors
-    /// If a part of the text is damaged.
+    /// If a section is malformed.
     pub fn all_of_pem(text: &[u8]) -> Result<Vec<Self>, NoCertificate> {
         let entries = crate::pem::entries(text).map_err(|error| NoCertificate(error.to_string()))?;
         entries.iter().map(|entry| Self::of_der(&entry.der)).collect()
     }
 }
 
-/// All parts of a certificate in DER.
+/// Fully parses a DER-encoded certificate.
 pub(crate) fn parsed(der: &[u8]) -> Option<X509Certificate<'_>> {
     X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
 }

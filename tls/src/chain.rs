@@ -1,4 +1,4 @@
-//! Puts a key and its certificates together, in the order in which peers need them.
+//! Pairs a private key with its certificate chain, in the order that peers expect.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -10,27 +10,27 @@ use crate::certificate::parsed;
 use crate::provider::signing_key;
 use crate::{Unreadable, Unusable, read_certificates, read_key};
 
-/// The certificates of a PEM text.
+/// Parses the certificates in a PEM string.
 ///
 /// # Errors
-/// If the text has none, or is damaged.
+/// If the string is malformed or contains no certificate.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Unusable> {
     Ok(read_certificates(text.as_bytes())?)
 }
 
-/// A certificate with its key, from PEM texts.
+/// Parses a certificate and its private key from PEM strings.
 ///
 /// # Errors
-/// If one of them cannot be used, or they do not belong together.
+/// If either is unusable, or they do not match.
 pub fn key_pair(certificate: &str, key: &str) -> Result<CertifiedKey, Unusable> {
     Ok(certified(&certificates(certificate)?, &read_key(key.as_bytes(), "")?, &[])?)
 }
 
-/// A key with its chain: the key's certificate among `own`, then the issuer of each one, then the rest of `own`. Intermediate
-/// certificates that `own` lacks are taken from `authorities`.
+/// Builds the chain for a key: first the matching certificate from `own`, then each successive issuer, then
+/// the rest of `own`. Intermediates missing from `own` are taken from `authorities`.
 ///
 /// # Errors
-/// If the key is not supported, or has no usable certificate in `own`.
+/// If the key is unsupported, or `own` has no usable certificate for it.
 pub fn certified(
     own: &[CertificateDer<'static>],
     key: &PrivateKeyDer<'_>,
@@ -53,7 +53,7 @@ pub fn certified(
         let is_next = |(der, one): &&(&CertificateDer<'_>, X509Certificate<'_>)| {
             has_issued(one, &last.1) && !chain.iter().any(|known| known == *der)
         };
-        // Peers have the root themselves. Of a renewed intermediate certificate the newest counts.
+        // Omit the root, which peers already have. If an intermediate was renewed, use the newest version.
         let missing = authorities
             .iter()
             .filter(is_next)
@@ -64,7 +64,7 @@ pub fn certified(
         chain.push(next.0.clone());
         last = next;
     }
-    // The rest may lead to other roots.
+    // Keep the remaining certificates, which may chain to other roots.
     for &(der, _) in &own {
         if !chain.contains(der) {
             chain.push(der.clone());
@@ -73,7 +73,8 @@ pub fn certified(
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// Whether names and identifiers of keys say so. The signature is for the peer to check.
+/// Whether `issuer` issued `certificate`, judging by names and key identifiers. Verifying the signature is
+/// left to the peer.
 fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
     let has = issuer.iter_extensions().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),

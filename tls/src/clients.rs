@@ -1,5 +1,5 @@
-//! Decides which clients are trusted: their certificate must be signed by an authority, or be one of the authorities
-//! itself.
+//! Client certificate verification. A certificate must either be signed by a trusted CA or be one of the CA
+//! certificates itself.
 
 use std::sync::Arc;
 
@@ -11,23 +11,25 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use crate::provider::ALGORITHMS;
 use crate::{Authorities, adapted};
 
-/// Decides whether a client is trusted.
+/// A client certificate verifier.
 #[derive(Debug)]
 pub struct Clients {
-    /// Checks that an authority has signed a certificate.
+    /// Verifies that a certificate was signed by a trusted CA.
     pub inner: Arc<dyn ClientCertVerifier>,
-    /// The authorities. Often a server and all its clients share one self-signed certificate.
+    /// The CA certificates, which are also accepted directly. A server and its clients often share one
+    /// self-signed certificate.
     pub trusted: Vec<CertificateDer<'static>>,
     /// The certificates of the operator and of the other nodes.
     pub pinned: Vec<CertificateDer<'static>>,
 }
 
 impl Clients {
-    /// Trusts the clients of `authorities`, and holders of a `pinned` certificate. Unless one is `required`, also those without any.
+    /// Accepts certificates issued by `authorities`, and `pinned` certificates. Unless `required` is set,
+    /// also accepts clients without a certificate.
     #[must_use]
     pub fn new(authorities: Authorities, required: bool, pinned: Vec<CertificateDer<'static>>) -> Self {
         let inner = Arc::new(Signed { subjects: authorities.subjects(), authorities, required });
-        // `Authorities` itself trusts the holders of its certificates.
+        // `Authorities` already accepts its own certificates directly.
         Self { inner, trusted: Vec::new(), pinned }
     }
 }
@@ -55,7 +57,7 @@ impl ClientCertVerifier for Clients {
             return Ok(ClientCertVerified::assertion());
         }
         match self.inner.verify_client_cert(certificate, between, now) {
-            // The authority is checked last. An expired certificate was refused before.
+            // The issuer is checked last, so an expired certificate has already been rejected.
             Err(Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer))
                 if self.trusted.iter().any(|trusted| trusted == certificate) =>
             {
@@ -88,7 +90,7 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Trusts clients with a certificate of certain CAs.
+/// Accepts client certificates issued by the given CAs.
 #[derive(Debug)]
 struct Signed {
     authorities: Authorities,

@@ -1,8 +1,9 @@
-//! TLS as operator, nodes and proxies share it, and their one reader of certificates, keys and passwords.
-//! The crate opens no file and no socket.
+//! TLS support shared by the operator, nodes and proxies, including their common parser for certificates,
+//! keys and passwords. This crate opens no files or sockets.
 //!
-//! All nodes of a cluster serve one certificate. Operator and nodes recognise each other by exactly this certificate, not by its
-//! issuer: other certificates of the same CA open nothing, and an expired certificate stops neither replication nor failover.
+//! All nodes in a cluster serve the same certificate. The operator and nodes authenticate each other by
+//! pinning this certificate rather than by checking its issuer. Other certificates from the same CA therefore
+//! cannot impersonate a node, and an expired certificate does not interrupt replication or failover.
 
 mod adapted;
 mod authorities;

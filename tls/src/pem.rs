@@ -1,4 +1,4 @@
-//! Finds certificates and keys in PEM files. A part that cannot be read is an error, and is never left out.
+//! Reads certificates and keys from PEM files. A malformed section is an error and is never silently skipped.
 
 use pkcs8::EncryptedPrivateKeyInfo;
 use pkcs8::der::asn1::{AnyRef, ObjectIdentifier};
@@ -10,12 +10,12 @@ use crate::{Purpose, Unreadable, der};
 /// A certificate in a file.
 pub(crate) struct Entry {
     pub der: CertificateDer<'static>,
-    /// What OpenSSL's `TRUSTED CERTIFICATE` has behind the certificate.
+    /// The trust settings that follow the certificate in an OpenSSL `TRUSTED CERTIFICATE`.
     settings: Vec<u8>,
 }
 
 impl Entry {
-    /// Whether the settings of `openssl x509 -addtrust` and `-addreject`, if there are any, allow this purpose.
+    /// Whether the trust settings (`openssl x509 -addtrust` and `-addreject`), if any, allow this purpose.
     pub fn is_trusted_for(&self, purpose: Purpose) -> bool {
         const REJECTED: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber::N0 };
         const ANY: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
@@ -33,7 +33,7 @@ impl Entry {
     }
 }
 
-/// What stands between a line `BEGIN` and its line `END`.
+/// The contents between a `BEGIN` line and the matching `END` line.
 struct Section {
     label: String,
     body: String,
@@ -43,13 +43,14 @@ impl Section {
     fn content(&self) -> Option<Vec<u8>> {
         let Self { label, body } = self;
         let text = format!("-----BEGIN {label}-----\n{body}-----END {label}-----\n");
-        // The error of the parser could show a part of a key.
+        // Discard the parser's error, because it could contain key material.
         ::pem::parse(text).ok().map(::pem::Pem::into_contents)
     }
 }
 
 fn sections(file: &[u8]) -> Result<Vec<Section>, Unreadable> {
-    // PEM is ASCII. Without other bytes UTF-16 is that too, and no byte order mark is left, wherever joined files have them.
+    // PEM is ASCII. Dropping NULs and non-ASCII bytes decodes UTF-16 and removes byte order marks, even
+    // within concatenated files.
     let text: String = file.iter().copied().filter(|byte| (1..0x80).contains(byte)).map(char::from).collect();
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let (mut all, mut open) = (Vec::new(), None::<Section>);
@@ -72,7 +73,7 @@ fn sections(file: &[u8]) -> Result<Vec<Section>, Unreadable> {
     }
 }
 
-/// The certificates of a file in its order, or none. Keys and other parts are skipped.
+/// Returns the certificates in file order, which may be an empty list. Keys and other sections are skipped.
 pub(crate) fn entries(file: &[u8]) -> Result<Vec<Entry>, Unreadable> {
     let entry = |section: &Section| {
         let content = section.content()?;
@@ -94,19 +95,19 @@ pub(crate) fn entries(file: &[u8]) -> Result<Vec<Entry>, Unreadable> {
     Ok(found)
 }
 
-/// The certificates of a PEM file, in its order.
+/// Returns the certificates in a PEM file, in file order.
 ///
 /// # Errors
-/// If the file has none, or is damaged.
+/// If the file is malformed or contains no certificate.
 pub fn read_certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, Unreadable> {
     let found: Vec<_> = entries(file)?.into_iter().map(|entry| entry.der).collect();
     if found.is_empty() { Err(Unreadable::NoCertificate) } else { Ok(found) }
 }
 
-/// The first private key of a PEM file. `passphrase` opens an encrypted one.
+/// Returns the first private key in a PEM file, decrypting it with `passphrase` if necessary.
 ///
 /// # Errors
-/// If the file has none, is damaged, or cannot be decrypted.
+/// If the file is malformed or contains no key, or the key cannot be decrypted.
 pub fn read_key(file: &[u8], passphrase: &str) -> Result<PrivateKeyDer<'static>, Unreadable> {
     let sections = sections(file).map_err(|why| match why {
         Unreadable::Damaged => Unreadable::NoKey,
@@ -131,13 +132,13 @@ pub fn read_key(file: &[u8], passphrase: &str) -> Result<PrivateKeyDer<'static>,
     }
 }
 
-/// Certificates as plain PEM, which every release and every client reads.
+/// Encodes certificates as plain PEM, which all releases and clients can read.
 #[must_use]
 pub fn write_certificates(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(|one| write("CERTIFICATE", one)).collect()
 }
 
-/// A key as plain PEM.
+/// Encodes a key as plain PEM.
 #[must_use]
 pub fn write_key(key: &PrivateKeyDer<'_>) -> String {
     let label = match key {

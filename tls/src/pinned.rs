@@ -1,4 +1,5 @@
-//! Connections of the operator and of nodes to a node, which must show one of the cluster's own certificates.
+//! Certificate pinning for internal connections. A node must present one of the cluster's own certificates to
+//! the operator and to other nodes.
 
 use std::sync::Arc;
 
@@ -12,15 +13,15 @@ use crate::adapted::{verify_tls12_signature, verify_tls13_signature};
 use crate::provider::ALGORITHMS;
 use crate::{Bundle, Unusable, certificates, key_pair, provider};
 
-/// The protocol that the operator and nodes name when they connect to a node (ALPN). A node that is about to end connects new
-/// clients through to the new master, but keeps connections of this protocol.
+/// The ALPN protocol that the operator and nodes use when connecting to a node. A node that is shutting down
+/// proxies new clients to the new master, but still serves connections with this protocol itself.
 pub const PROTOCOL: &[u8] = b"kv-control";
 
 impl Bundle {
-    /// The certificates by which the operator and the nodes of this cluster are recognised.
+    /// The pinned certificates that identify this cluster's operator and nodes.
     ///
     /// # Errors
-    /// If one of them is damaged.
+    /// If a certificate is malformed.
     pub fn pinned(&self) -> Result<Vec<CertificateDer<'static>>, Unusable> {
         let first = |text: &String| certificates(text)?.into_iter().next().ok_or(Unusable::Certificate);
         std::iter::once(&self.certificate).chain(&self.peers).map(first).collect()
@@ -40,13 +41,13 @@ impl Bundle {
             .with_client_cert_resolver(Arc::new(own));
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
         config.enable_sni = false;
-        // A resumed session would not show which certificate the node serves now.
+        // A resumed session would not reveal which certificate the node currently serves.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
 }
 
-/// Trusts a server that has the key of one of these certificates.
+/// Accepts a server that holds the private key for one of these certificates.
 #[derive(Debug)]
 struct Pinned {
     certificates: Vec<CertificateDer<'static>>,
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
     use crate::Mode;
 
-    /// A certificate that ended long ago, and its key.
+    /// Returns a long-expired certificate and its key.
     fn expired() -> (String, String) {
         let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
         params.not_after = rcgen::date_time_ymd(2001, 1, 1);

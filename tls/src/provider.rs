@@ -1,4 +1,5 @@
-//! The cryptography of all programs: that of ring, and from RustCrypto the ECDSA that ring lacks, which is P-521 and SHA-512.
+//! The crypto provider for all binaries. It uses ring, plus RustCrypto for the ECDSA variants that ring
+//! lacks: P-521 and SHA-512.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -21,7 +22,7 @@ use crate::Unreadable;
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
-/// The ciphers, keys and signatures for a configuration of rustls.
+/// Returns the cipher suites, key loader and signature algorithms for a rustls configuration.
 #[must_use]
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
@@ -33,7 +34,8 @@ pub fn provider() -> CryptoProvider {
 
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ECDSA_NISTP521_SHA512};
-    // TLS 1.3 takes the first algorithm of a scheme. In TLS 1.2 a scheme fixes only the hash.
+    // TLS 1.3 uses only the first algorithm listed for a scheme. In TLS 1.2, a scheme determines only the
+    // hash.
     let added = |scheme| -> &'static [Algorithm] {
         match scheme {
             ECDSA_NISTP256_SHA256 => &[&Ecdsa(Curve::P521, Hash::Sha256)],
@@ -85,7 +87,8 @@ impl Ecdsa {
             Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(&hash, &p384::ecdsa::Signature::from_der(signature)?),
             Curve::P521 => {
-                // The library wants more than 32 bytes. Zeros in front leave the number as it is.
+                // The library requires more than 32 bytes. Padding with leading zeros does not change the
+                // value.
                 let hash = [vec![0; Sha512::output_size() - hash.len()], hash].concat();
                 p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                     .verify_prehash(&hash, &p521::ecdsa::Signature::from_der(signature)?)
@@ -116,7 +119,7 @@ impl SignatureVerificationAlgorithm for Ecdsa {
     }
 }
 
-/// A private key, ready to sign.
+/// Loads a private key for signing.
 pub(crate) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Unreadable> {
     const RSA_PSS: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.10");
     if let Ok(key) = ring::sign::any_supported_type(key) {
@@ -133,7 +136,7 @@ pub(crate) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>
     Ok(Arc::new(P521Key(key.ok_or(Unreadable::KindOfKey)?)))
 }
 
-/// Whether a key in the form of SEC 1 is for P-521. The library does not look.
+/// Whether a SEC 1 key specifies the P-521 curve. The library does not check this.
 fn names_p521(key: &[u8]) -> bool {
     let curve = <p521::NistP521 as pkcs8::AssociatedOid>::OID;
     let fields = crate::der::sequence(key).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Decides which servers are trusted, outside of a cluster with pinned certificates.
+//! Server certificate verification for connections that do not use a cluster's pinned certificates.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
@@ -11,7 +11,7 @@ use crate::adapted::{self, Adapted};
 use crate::certificate::parsed;
 use crate::provider::ALGORITHMS;
 
-/// Trusts servers with a certificate of certain CAs.
+/// Accepts server certificates issued by the given CAs.
 #[derive(Debug)]
 pub struct Servers {
     authorities: Authorities,
@@ -19,20 +19,20 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Trusts a server whose certificate also has the name by which it was called.
+    /// Creates a verifier that also checks the certificate against the requested host name.
     #[must_use]
     pub const fn by_name(authorities: Authorities) -> Self {
         Self { authorities, checks_name: true }
     }
 
-    /// Trusts a server whatever names its certificate has, as Redis does.
+    /// Creates a verifier that skips host name verification, as Redis does.
     #[must_use]
     pub const fn of_any_name(authorities: Authorities) -> Self {
         Self { authorities, checks_name: false }
     }
 }
 
-/// Whether a certificate has this name among its alternative names.
+/// Whether `name` matches one of the certificate's subject alternative names.
 #[must_use]
 pub fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     check_name(certificate, name).is_ok()
@@ -42,7 +42,8 @@ fn check_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result
     verify_server_name(&ParsedCertificate::try_from(&Adapted::end_entity(certificate).der)?, name)
 }
 
-/// The common name of a certificate without alternative names, such as one of v1. OpenSSL takes it for a DNS name.
+/// Returns the common name of a certificate without subject alternative names, such as a v1 certificate.
+/// OpenSSL treats it as a DNS name.
 fn only_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = parsed(certificate).filter(|one| matches!(one.subject_alternative_name(), Ok(None)))?;
     let name = certificate.subject().iter_common_name().next()?;

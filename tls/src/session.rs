@@ -1,18 +1,18 @@
-//! TLS on a socket that never blocks. The caller owns the socket, and waits for its events.
+//! TLS over a non-blocking socket. The caller owns the socket and polls it for readiness.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 
 use rustls::Connection;
 
-/// The encryption of one connection, of a client or of a server. Reads and writes carry an unfinished handshake on.
+/// The client or server TLS state of one connection. Reads and writes also drive an unfinished handshake.
 #[derive(Debug)]
 pub struct Session(Connection);
 
 impl Session {
-    /// The most bytes that are encrypted ahead of what the system accepts.
+    /// Maximum number of bytes encrypted ahead of what the socket has accepted.
     pub const PIECE: usize = 64 * 1024;
 
-    /// Takes over a connection before or after its handshake.
+    /// Wraps a connection, either before or after its handshake.
     #[must_use]
     pub fn new(connection: impl Into<Connection>) -> Self {
         let mut connection = connection.into();
@@ -26,16 +26,18 @@ impl Session {
         self.0.is_handshaking()
     }
 
-    /// Whether encrypted bytes wait for the system.
+    /// Whether encrypted bytes are waiting to be written to the socket.
     #[must_use]
     pub fn has_unsent(&self) -> bool {
         self.0.wants_write()
     }
 
-    /// Reads plain bytes; 0 at the end of the session. After a short read more may be there, without a further event.
+    /// Reads plaintext, returning 0 at the end of the session. After a short read, more data may be available
+    /// without another readiness event.
     ///
     /// # Errors
-    /// `WouldBlock` if nothing is left, `UnexpectedEof` if the connection has ended without a word of TLS, or a failure.
+    /// `WouldBlock` if no data is available, `UnexpectedEof` if the connection closed without a TLS
+    /// `close_notify`, or any other I/O or TLS error.
     pub fn read(&mut self, socket: &mut (impl Read + Write), room: &mut [u8]) -> io::Result<usize> {
         loop {
             match self.0.reader().read(room) {
@@ -47,17 +49,18 @@ impl Session {
             let processed =
                 self.0.process_new_packets().map_err(|error| io::Error::other(crate::explain(&error)));
             if was_handshaking || processed.is_err() {
-                // The other end gets the next step of the handshake, or the reason of the failure.
+                // Send the next handshake message, or the alert for the failure.
                 processed.and(self.flush(socket))?;
             }
         }
     }
 
-    /// Encrypts and sends until the system takes no more, and returns how many of `bytes` were encrypted. The last of
-    /// them may still be unsent: write again, also without bytes, when the socket takes more.
+    /// Encrypts and sends data until the socket would block, and returns how many bytes of `bytes` were
+    /// encrypted. Some may still be unsent, so call this again when the socket becomes writable, even with no
+    /// new data.
     ///
     /// # Errors
-    /// If the connection has failed. Any of the bytes may have left.
+    /// If the connection has failed. Some or all of the bytes may have been sent.
     pub fn write(&mut self, socket: &mut impl Write, bytes: &[u8]) -> io::Result<usize> {
         let mut taken = 0;
         while self.flush(socket)? && taken < bytes.len() {
@@ -67,7 +70,7 @@ impl Session {
         Ok(taken)
     }
 
-    /// Sends the encrypted bytes. Returns whether the system has taken all.
+    /// Sends buffered ciphertext. Returns whether all of it was written.
     ///
     /// # Errors
     /// If the connection has failed.
@@ -86,14 +89,14 @@ impl Session {
         Ok(true)
     }
 
-    /// Tells the other end that nothing more comes, if the system takes that at once.
+    /// Sends `close_notify`, if that is possible without blocking.
     pub fn close(&mut self, socket: &mut impl Write) {
         self.0.send_close_notify();
         let _ = self.flush(socket);
     }
 }
 
-/// Writes a single record by `send`, which passes less of the kernel than `writev`.
+/// Writes a single record with `send`, which has less kernel overhead than `writev`.
 struct Sender<'a, W>(&'a mut W);
 
 impl<W: Write> Write for Sender<'_, W> {

@@ -1,4 +1,4 @@
-//! Files as OpenSSL makes them, and OpenSSL's verdict on them beside ours.
+//! Generates files with OpenSSL and compares our verification results with OpenSSL's.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// `cert NAME ISSUER EXTENSIONS [OPTIONS]` makes NAME.key and NAME.crt. Without extensions OpenSSL 3.0 makes X.509 v1.
+/// `cert NAME ISSUER EXTENSIONS [OPTIONS]` creates NAME.key and NAME.crt. Without extensions, OpenSSL 3.0
+/// creates an X.509 v1 certificate.
 const SHELL: &str = r#"
     CA=basicConstraints=critical,CA:TRUE
     cert() {
@@ -55,7 +56,7 @@ impl Files {
         certified(&read_certificates(&self.read(certificate))?, &read_key(&self.read(key), "")?, &[])
     }
 
-    /// Our verdict on a client that shows own.crt and mid.crt, where ca.crt is trusted.
+    /// Verifies a client that presents own.crt and mid.crt against the trusted ca.crt.
     fn verdict(&self) -> Result<(), String> {
         let trusted =
             Authorities::read(&self.read("ca.crt"), Purpose::Clients).map_err(|why| why.to_string())?;
@@ -195,7 +196,7 @@ fn the_command_in_a_message_makes_the_file_usable() {
     let command = |message: &str, start: &str| {
         let command =
             message.split('`').find(|part| part.starts_with(start)).unwrap().replace("FILE", "given");
-        // In place of the passphrase that a user types.
+        // Supply the passphrase that a user would type.
         let typed =
             if ["openssl pkey", "openssl pkcs12"].contains(&start) { "-passin pass:open" } else { "" };
         assert!(files.run(&format!("{command} {typed}")), "{command}");

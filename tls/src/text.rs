@@ -1,9 +1,10 @@
-//! Texts and passwords in files and Secrets, as editors and shells save them.
+//! Decodes text and passwords from files and Secrets, tolerating the encodings and trailing newlines that
+//! editors and shells produce.
 
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
 
-/// The content of a file without its byte order mark. UTF-16 becomes UTF-8; other bytes stay as they are.
+/// Strips a file's byte order mark and converts UTF-16 to UTF-8. Other content is returned unchanged.
 #[must_use]
 pub fn decoded(file: &[u8]) -> Cow<'_, [u8]> {
     let converted = match file {
@@ -20,25 +21,26 @@ pub fn decoded(file: &[u8]) -> Cow<'_, [u8]> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     let (pairs, []) = bytes.as_chunks() else { return None };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    // UTF-32 reads as UTF-16 with a zero after each character.
+    // Reject UTF-32, which decodes as UTF-16 with a NUL after each character.
     text.ok().filter(|text| !text.contains('\0'))
 }
 
-/// The text of a file in UTF-8 or UTF-16, without a byte order mark.
+/// Decodes a UTF-8 or UTF-16 file, stripping any byte order mark.
 ///
 /// # Errors
-/// If it has another encoding. The error shows nothing of the file.
+/// If the file has any other encoding. The error does not include file contents.
 pub fn text(file: &[u8]) -> io::Result<String> {
     String::from_utf8(decoded(file).into_owned()).map_err(|_| {
-        let advice = "it is neither UTF-8 nor UTF-16; convert it, as by `iconv -f latin1 -t utf-8 FILE`";
+        let advice =
+            "it is neither UTF-8 nor UTF-16; convert it, for example with `iconv -f latin1 -t utf-8 FILE`";
         io::Error::new(ErrorKind::InvalidData, advice)
     })
 }
 
-/// The password in a file: its [`text`] without the line breaks at its end.
+/// Reads a password from a file: its [`text`] without trailing newlines.
 ///
 /// # Errors
-/// If the file is no text.
+/// If the file is not valid text.
 pub fn password(file: &[u8]) -> io::Result<String> {
     Ok(text(file)?.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -1,10 +1,10 @@
-//! Bloom filters in a snapshot. They are values of the module valkey-bloom: a row of items, each behind its type.
+//! The snapshot format of Bloom filters. A filter is stored as a valkey-bloom module value: a sequence of type-tagged items.
 //!
 //! ```text
-//! arrays | expansion | error rate | tightening | seed is random | (head and bits | capacity)... | items of the last | end
+//! layers | expansion | error rate | tightening | seed is random | (header and bits | capacity)... | items in last layer | end
 //! ```
 //!
-//! Filters that come from RedisBloom keep the form of that module ([`redis_blooms`]).
+//! Filters imported from RedisBloom keep that module's format ([`redis_blooms`]).
 
 use std::io::BufRead;
 use std::sync::Arc;
@@ -128,11 +128,11 @@ fn layer(text: &[u8], capacity: u64) -> Option<([u8; 32], Layer)> {
     (u64::from_le_bytes(*bytes) == bits.len() as u64).then_some((*seed, layer))
 }
 
-/// Reads a filter in the form of `BF.LOAD`, in which valkey-bloom writes it to append-only files. Returns `None` if it
-/// is not valid. Numbers have their lowest byte first.
+/// Decodes a filter in the `BF.LOAD` format, which valkey-bloom writes to the AOF. Returns `None` if it
+/// is invalid. Numbers are little-endian.
 ///
 /// ```text
-/// version | expansion | error rate | tightening | seed is random | arrays | (length | head and bits | items | capacity)...
+/// version | expansion | error rate | tightening | seed is random | layers | (length | header and bits | items | capacity)...
 /// ```
 pub(crate) fn decode_bloom(bytes: &[u8]) -> Option<Bloom> {
     const VERSION: u8 = 1;

@@ -1,4 +1,5 @@
-//! Values on disk in a snapshot. The base of an append-only file names their records; every other snapshot has the values.
+//! Writes cold values to a snapshot. An AOF base file refers to their disk records; all other snapshots
+//! contain the values themselves.
 
 use std::collections::HashSet;
 
@@ -8,25 +9,28 @@ use super::spool::Spool;
 use super::{Aux, PartedValue, RdbWriter, opcode};
 use crate::keyspace::{EntryRef, Keyspace, Stub};
 
-/// The values on disk that one snapshot has met.
+/// The cold values that a snapshot has encountered.
 #[derive(Debug)]
 pub struct ColdValues(Way);
 
 #[derive(Debug)]
 enum Way {
-    /// `segments` were introduced already. `end` is how many bytes must be synced before the snapshot may end.
+    /// Records are stored by reference. `segments` have already been declared in the file. `end` is the
+    /// number of log bytes that must be synced before the snapshot can finish.
     Named {
         pin: Pin,
         segments: HashSet<u32>,
         end: Option<u64>,
-        /// Without records of parts the file must not depend on the disk, which may be on its way out.
+        /// Whether chunks are stored by reference. If no chunk has a record, the file must not depend on the
+        /// value log, because tiering may be in the process of being disabled.
         names_parts: bool,
     },
     Read(Spool),
 }
 
 impl ColdValues {
-    /// For a snapshot that `writer` has just begun. `None` if the keyspace has no disk.
+    /// Creates the state for a snapshot that `writer` has just started. Returns `None` if the keyspace has no
+    /// disk tier.
     #[must_use]
     pub fn of(keyspace: &Keyspace, aux: &Aux, writer: &RdbWriter) -> Option<Self> {
         let pin = keyspace.store()?.pin();
@@ -41,7 +45,8 @@ impl ColdValues {
         }))
     }
 
-    /// Takes care of an entry whose value has a record. Returns false if the caller should write the value, which is in memory.
+    /// Handles an entry whose value has a disk record. Returns false if the caller should write the in-memory
+    /// value instead.
     pub fn add(&mut self, writer: &mut RdbWriter, db: usize, entry: &EntryRef<'_>, stub: Stub) -> bool {
         match &mut self.0 {
             Way::Named { pin, segments, .. } => {
@@ -62,13 +67,14 @@ impl ColdValues {
         true
     }
 
-    /// The value of an entry, if it is in parts. The caller writes it before [`ColdValues::finish`].
+    /// Returns an entry's value if it is chunked. The caller must write it before calling
+    /// [`ColdValues::finish`].
     #[must_use]
     pub fn parted(&self, writer: &RdbWriter, db: usize, entry: &EntryRef<'_>) -> Option<PartedValue> {
         PartedValue::of(writer, db, entry, matches!(self.0, Way::Named { names_parts: true, .. }))
     }
 
-    /// Goes on after the last entry. Returns whether the snapshot has all values now.
+    /// Continues the remaining work after the last entry. Returns whether the snapshot now covers all values.
     ///
     /// # Errors
     /// If a value cannot be read, or records cannot be synced.
@@ -81,7 +87,8 @@ impl ColdValues {
         }
     }
 
-    /// Whether [`ColdValues::finish`] could do nothing now. The store notifies when that ends.
+    /// Whether [`ColdValues::finish`] is waiting for the disk. The store sends a notification when it can
+    /// make progress.
     #[must_use]
     pub fn waits(&self) -> bool {
         match &self.0 {

@@ -1,7 +1,7 @@
-//! Payloads with a single value, as `DUMP` returns and `RESTORE` accepts them. They consist of the type, the value, the
-//! version of the format and a checksum. Libraries of functions have payloads of the same form.
+//! The single-value payloads of `DUMP` and `RESTORE`. A payload consists of the type, the value, the RDB
+//! version and a checksum. Function libraries use the same framing.
 //!
-//! Source: `createDumpPayload` and `verifyDumpPayload` of Redis.
+//! Source: `createDumpPayload` and `verifyDumpPayload` in Redis.
 
 use super::reader::{Builder, collection, skip_key_meta};
 use super::source::Source;
@@ -10,19 +10,19 @@ use super::{CRC, Dialect, Layout, RdbErrorKind, Text, WRITTEN_VERSION, kind, opc
 use crate::keyspace::ValueRef;
 use crate::keyspace::value::{Hash, Value};
 
-/// Why a payload is refused. The texts begin like those of Redis.
+/// Why a payload is rejected. The messages start with the corresponding Redis error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// The payload was cut or changed.
+    /// The payload is truncated or corrupt.
     #[error("ERR DUMP payload version or checksum are wrong")]
     Footer,
     /// The value is not valid.
     #[error("ERR Bad data format")]
     Data,
-    /// The value has a type that does not exist here.
+    /// The value has a known but unsupported type.
     #[error("ERR Bad data format: {0} is not supported")]
     Unsupported(&'static str),
-    /// The value has a type of a newer server.
+    /// The value has an unknown type, written by a newer server.
     #[error("ERR Bad data format: type {0} is not supported")]
     UnknownType(u8),
 }
@@ -36,19 +36,20 @@ pub struct Restored {
     pub is_common: bool,
 }
 
-/// The longest key that is repeated in a command for each field that expires. The times of a longer one stay in its payload.
+/// Maximum length of a key that is repeated in one command per expiring field. For longer keys, the field
+/// expiry times stay in the payload.
 pub const LONGEST_REPEATED_KEY: usize = 1024;
 
-/// The payload of a value.
+/// Serializes a value as a `DUMP` payload.
 #[must_use]
 pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
     dump_in(Dialect::default(), value)
 }
 
-/// The payload of a value. The dialect matters only for a hash whose fields expire, and for a stream.
+/// Serializes a value as a `DUMP` payload. The dialect only affects streams and hashes with expiring fields.
 #[must_use]
 pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
-    /// The version that every Valkey reads.
+    /// The RDB version that all Valkey releases can read.
     const OF_VALKEY: u16 = 11;
     let (mut piece, layout) = (Piece::default(), Layout::of(value, dialect));
     if let (Dialect::Valkey, ValueRef::Stream(stream)) = (dialect, value) {
@@ -61,7 +62,7 @@ pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
     seal(piece.bytes, layout.version())
 }
 
-/// The payload of a hash as if none of its fields expired.
+/// Serializes a hash without its field expiry times.
 pub(crate) fn dump_without_times(hash: &Hash) -> Vec<u8> {
     let mut piece = Piece::default();
     piece.bytes.push(kind::HASH);
@@ -69,7 +70,7 @@ pub(crate) fn dump_without_times(hash: &Hash) -> Vec<u8> {
     seal(piece.bytes, WRITTEN_VERSION)
 }
 
-/// The payload of libraries of functions, as `FUNCTION DUMP` gives it.
+/// Serializes function libraries as a `FUNCTION DUMP` payload.
 #[must_use]
 pub fn dump_libraries(texts: &[Text]) -> Vec<u8> {
     let mut piece = Piece::default();
@@ -77,7 +78,7 @@ pub fn dump_libraries(texts: &[Text]) -> Vec<u8> {
     seal(piece.bytes, WRITTEN_VERSION)
 }
 
-/// Ends a payload with the version of the format and the checksum.
+/// Appends the footer: the RDB version and the checksum.
 fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
     payload.extend_from_slice(&version.to_le_bytes());
     let checksum = crc_fast::checksum(CRC, &payload);
@@ -85,7 +86,7 @@ fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
     payload
 }
 
-/// Checks a payload. Returns its content, and the version of its format.
+/// Verifies a payload's footer. Returns the payload's body and RDB version.
 fn unseal(payload: &[u8]) -> Result<(&[u8], u16), PayloadError> {
     let (body, checksum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (value, version) = body.split_last_chunk().ok_or(PayloadError::Footer)?;
@@ -96,10 +97,10 @@ fn unseal(payload: &[u8]) -> Result<(&[u8], u16), PayloadError> {
     Ok((value, version))
 }
 
-/// The texts of the libraries in a payload.
+/// Returns the source code of the libraries in a payload.
 ///
 /// # Errors
-/// If the payload is damaged, or contains anything else.
+/// If the payload is corrupt or contains anything other than libraries.
 pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
     let (mut rest, _) = unseal(payload)?;
     let mut texts = Vec::new();
@@ -116,10 +117,10 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Text>, PayloadError> {
     Ok(texts)
 }
 
-/// The value of a payload. All bytes are checked.
+/// Decodes and fully validates a payload.
 ///
 /// # Errors
-/// If the payload is damaged, or its value has a type that is not supported.
+/// If the payload is corrupt or its value has an unsupported type.
 pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
     let (mut value, version) = unseal(payload)?;
     let version = value.first().map_or(version, |&kind| true_version(kind, version));
@@ -142,8 +143,9 @@ pub fn restore(payload: &[u8]) -> Result<Restored, PayloadError> {
     }
 }
 
-/// The version that a value of this type comes from. RedisShake labels each value of a snapshot with version 6, but before
-/// version 12 no server had hashes whose fields expire, so their type tells the dialect.
+/// Infers a payload's actual RDB version from its value type. RedisShake labels every snapshot value as
+/// version 6, but hashes with expiring fields did not exist before version 12, so their type identifies the
+/// dialect.
 fn true_version(kind: u8, label: u16) -> u16 {
     let first_of = |dialect: Dialect| dialect.with_expiring_fields().0;
     match kind {
@@ -218,7 +220,7 @@ mod tests {
         }
         assert_eq!(
             value_of(&sealed(b"\x1c\x00", 14)).unwrap_err(),
-            PayloadError::Unsupported("an array of Redis")
+            PayloadError::Unsupported("a Redis array")
         );
     }
 

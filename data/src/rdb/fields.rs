@@ -1,10 +1,10 @@
-//! Hashes whose fields expire, in the formats of Redis and of Valkey.
+//! The Redis and Valkey formats for hashes with expiring fields.
 //!
-//! | type | of | head | each field |
+//! | type | dialect | header | each field |
 //! |---|---|---|---|
-//! | 22 | Valkey | count | field, value, time in 8 bytes (-1: never) |
-//! | 24 | Redis | earliest time in 8 bytes, count | 1 + the distance from that time as a length (0: never), field, value |
-//! | 25 | Redis | earliest time in 8 bytes | in one listpack: field, value, time (0: never) |
+//! | 22 | Valkey | count | field, value, 8-byte expiry time (-1: no TTL) |
+//! | 24 | Redis | 8-byte earliest expiry time, count | length-encoded offset from that time plus 1 (0: no TTL), field, value |
+//! | 25 | Redis | 8-byte earliest expiry time | in one listpack: field, value, expiry time (0: no TTL) |
 
 use std::io::BufRead;
 
@@ -16,7 +16,8 @@ use crate::keyspace::ValueRef;
 use crate::keyspace::value::{Element, Hash};
 use crate::resp::parse_i64;
 
-/// The latest time that Redis accepts for a field, in the year 4199. It refuses a whole file with a later one.
+/// The latest field expiry time that Redis accepts, in the year 4199. A later time makes Redis reject the
+/// whole file.
 const LATEST_OF_REDIS: u64 = (1 << 46) - 1;
 
 /// How the elements of one value are written.
@@ -24,27 +25,27 @@ const LATEST_OF_REDIS: u64 = (1 << 46) - 1;
 pub struct Layout(Option<(Dialect, u64)>);
 
 impl Layout {
-    /// The layout without times.
+    /// The layout without field expiry times.
     pub(super) const PLAIN: Self = Self(None);
 
-    /// The layout of this value. The dialect matters only for a hash whose fields expire.
+    /// Returns the layout for a value. The dialect only affects hashes with expiring fields.
     #[must_use]
     pub fn of(value: ValueRef<'_>, dialect: Dialect) -> Self {
         let earliest = if let ValueRef::Hash(hash) = value { hash.first_expiry() } else { 0 };
         Self((earliest != 0).then_some((dialect, earliest.min(LATEST_OF_REDIS))))
     }
 
-    /// The type of the value, if it is a hash whose fields expire.
+    /// The RDB type, if the value is a hash with expiring fields.
     pub(super) fn kind(self) -> Option<u8> {
         self.0.map(|(dialect, _)| if dialect == Dialect::Redis { kind::HASH_METADATA } else { kind::HASH_2 })
     }
 
-    /// The version of a payload with the value.
+    /// The RDB version for a payload that contains the value.
     pub(super) fn version(self) -> u16 {
         self.0.map_or(WRITTEN_VERSION, |(dialect, _)| dialect.with_expiring_fields().0)
     }
 
-    /// Writes what comes before the count.
+    /// Writes the header fields that precede the element count.
     pub(super) fn begin(self, out: &mut Piece) {
         if let Some((Dialect::Redis, earliest)) = self.0 {
             out.bytes.extend_from_slice(&earliest.to_le_bytes());
@@ -66,7 +67,7 @@ impl Layout {
     }
 }
 
-/// Whether a type means such a hash in data of this version.
+/// Whether `kind` denotes a hash with expiring fields in this RDB version.
 pub(super) fn is_expiring(kind: u8, version: u16) -> bool {
     match kind {
         kind::HASH_2 => Dialect::of(version) == Dialect::Valkey,
@@ -75,7 +76,7 @@ pub(super) fn is_expiring(kind: u8, version: u16) -> bool {
     }
 }
 
-/// Reads a hash of one of these types into the empty `hash`. Returns `None` if it is not valid.
+/// Reads a hash with expiring fields into `hash`, which must be empty. Returns `None` if the data is invalid.
 pub(super) fn hash<R: BufRead>(
     source: &mut Source<R>,
     kind: u8,

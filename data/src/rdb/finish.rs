@@ -43,7 +43,7 @@ impl Finisher {
         }
     }
 
-    /// Returns the bytes of the next piece. With `fast` its strings are not compressed.
+    /// Returns the final bytes of the next piece. If `fast` is set, compression is skipped.
     pub fn finish(&mut self, piece: Piece, fast: bool) -> Vec<u8> {
         let bytes = match &mut self.compressor {
             Some(compressor) if !fast && !piece.strings.is_empty() => compress(compressor, &piece),
@@ -55,7 +55,7 @@ impl Finisher {
         bytes
     }
 
-    /// The bytes after the last piece: the checksum, or zeros if there is none.
+    /// Returns the file's trailer: the checksum, or zeros if checksums are disabled.
     #[must_use]
     pub fn end(self) -> [u8; 8] {
         self.crc.map_or(0, |crc| crc_fast::Digest::finalize(&crc)).to_le_bytes()

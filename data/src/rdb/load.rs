@@ -1,4 +1,4 @@
-//! Turns a snapshot into a keyspace.
+//! Loads a snapshot into a keyspace.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead};
@@ -14,7 +14,7 @@ use super::reader::{Found, NO_DISK, Packing, read_all};
 use super::{Aux, Item, RdbError, RdbErrorKind};
 use crate::keyspace::{Keyspace, StoredSlots};
 
-/// A snapshot that was loaded.
+/// A loaded snapshot.
 #[derive(Debug)]
 pub struct Loaded {
     /// The data, including expired keys.
@@ -23,19 +23,19 @@ pub struct Loaded {
     pub aux: Aux,
 }
 
-/// Reads a whole snapshot into an empty keyspace. It consumes no input behind the snapshot.
+/// Reads a whole snapshot into an empty keyspace, without consuming any input past its end.
 ///
 /// # Errors
-/// If the snapshot is not valid, or contains databases that this node does not have.
+/// If the snapshot is invalid, or contains databases that this node does not have.
 pub fn load(input: impl BufRead, keyspace: Keyspace) -> Result<Loaded, RdbError> {
     load_after(input, keyspace, |_| Ok(()))
 }
 
-/// Like [`load`], but calls `prepare` with the auxiliary fields before the first key. Without data `prepare` is not
-/// called.
+/// Like [`load`], but calls `prepare` with the auxiliary fields before the first key. `prepare` is not called
+/// if the snapshot has no keys.
 ///
 /// # Errors
-/// As with [`load`], and if `prepare` fails.
+/// If [`load`] would fail, or `prepare` fails.
 pub fn load_after(
     input: impl BufRead,
     keyspace: Keyspace,
@@ -44,10 +44,11 @@ pub fn load_after(
     load_with(input, keyspace, prepare, |_| true, |_| Ok(()))
 }
 
-/// Like [`load`], but only the keys that are wanted. The others are passed on as clients see them.
+/// Like [`load`], but loads only the keys that satisfy `is_wanted`. The client-visible values of the other
+/// keys are handed to `pass`.
 ///
 /// # Errors
-/// As with [`load`], and if `pass` fails.
+/// If [`load`] would fail, or `pass` fails.
 pub fn load_some(
     input: impl BufRead,
     keyspace: Keyspace,
@@ -92,7 +93,7 @@ fn load_with(
             Found::Item(item) => prepare(item.aux).and_then(|()| loader.add(item, None)),
             Found::Packed(item, packing) => prepare(item.aux).and_then(|()| loader.add(item, Some(packing))),
             Found::Contexts(found, _) if found != databases => Err(RdbErrorKind::Unsupported(
-                "a file of an active-active site with another number of databases",
+                "a file from an active-active site with a different number of databases",
             )),
             Found::Contexts(_, slots) => loader.set_contexts(slots),
             Found::Dot(dot) => {
@@ -106,7 +107,7 @@ fn load_with(
                 Ok(())
             }
             Found::Cold { stub, .. } if !loader.segments.contains(&stub.locator.segment()) => {
-                Err(RdbErrorKind::Corrupt("a value in a segment that the file has not named"))
+                Err(RdbErrorKind::Corrupt("a value refers to a segment that the file does not declare"))
             }
             Found::Cold { db, key, stub, expire_at, usage } => {
                 let properties = Properties { db: loader.begin_key(db)?, expire_at, usage, dot: None };
@@ -120,11 +121,11 @@ fn load_with(
 }
 
 fn missing_segment(number: u64, id: u64) -> RdbErrorKind {
-    let text = format!("the segment {number:07}-{id:016x} is missing in the folder \"values\"");
+    let text = format!("the segment {number:07}-{id:016x} is missing from the \"values\" directory");
     RdbErrorKind::Io(io::Error::new(io::ErrorKind::NotFound, text))
 }
 
-/// The state of the thread that reads.
+/// State of the reader thread.
 struct Loader<'scope, 'env> {
     batches: Batches<'scope, 'env>,
     /// [`Keyspace::stored_databases`]
@@ -132,14 +133,14 @@ struct Loader<'scope, 'env> {
     began: Instant,
     /// The number of keys read so far.
     keys: u64,
-    /// The segments that the snapshot has introduced.
+    /// The segments that the snapshot has declared.
     segments: HashSet<u32, foldhash::fast::RandomState>,
     /// The dot of the next item.
     dot: Option<Dot>,
 }
 
 impl Loader<'_, '_> {
-    /// Counts a key of the database with this number, and returns its index.
+    /// Counts a key, and converts its database number to a validated index.
     fn begin_key(&mut self, number: u64) -> Result<usize, RdbErrorKind> {
         self.keys += 1;
         pace::LOADING.keep(self.began, self.keys);

@@ -1,29 +1,30 @@
-//! LZF, the compression of strings in snapshots.
+//! LZF compression for strings in snapshots.
 //!
-//! Source: the format that `lzf_d.c` of liblzf reads. A byte below 32 begins a run of literal bytes; their number is
-//! the byte plus one. Any other byte begins a copy of bytes that appeared up to 8192 bytes earlier. Its 3 high bits are
-//! the length minus two; if they are 7, another byte adds to the length. Its 5 low bits and the last byte are the
-//! distance minus one.
+//! Source: the format that `lzf_d.c` in liblzf reads. A control byte below 32 starts a literal run, whose
+//! length is the byte plus one. Any other control byte starts a back-reference to data up to 8192 bytes
+//! earlier. Its 3 high bits hold the length minus two; if they are 7, an extra byte is added to the length.
+//! Its 5 low bits and the final byte hold the distance minus one.
 
 /// Strings up to this length are not compressed, as in Redis.
 pub(super) const TOO_SHORT: usize = 20;
 
-/// The most bytes that one compressed byte can stand for (3 bytes for 264).
+/// Maximum compression ratio: 3 bytes can expand to 264.
 const RATIO: u64 = 88;
 
 const RUN_MAX: usize = 32;
-/// The format allows three bytes. Such copies save next to nothing, and take much of the time.
+/// Minimum match length. The format allows 3-byte matches, but they save almost nothing and cost a lot of
+/// time.
 const COPY_MIN: usize = 4;
 const COPY_MAX: usize = 264;
 const DISTANCE_MAX: usize = 8192;
 const TABLE_BITS: u32 = 13;
 const PATIENCE: usize = 64;
 
-/// Compresses one string after the other.
+/// A compressor that can be reused for many strings.
 #[derive(Debug)]
 pub(super) struct Compressor {
-    /// For each hash, the last position of four bytes with this hash. Positions are counted over all strings, so the
-    /// table need not be cleared between them.
+    /// Maps the hash of four bytes to their most recent position. Positions keep increasing across strings,
+    /// so the table does not need to be cleared between them.
     table: Box<[u32]>,
     /// The position at which the next string begins.
     base: u32,
@@ -65,7 +66,7 @@ impl Compressor {
             let Some(seen) = self.table.get_mut(hash) else { return false };
             let earlier = std::mem::replace(seen, self.base + at as u32).saturating_sub(self.base) as usize;
             if word(earlier) != Some(next) || !(1..=DISTANCE_MAX).contains(&(at - earlier)) {
-                // The longer nothing has repeated, the more is skipped: such data is seldom worth the search.
+                // Skip ahead faster the longer there has been no match, because such data rarely compresses.
                 at += 1 + (at - run) / PATIENCE;
                 continue;
             }
@@ -87,7 +88,7 @@ impl Compressor {
     }
 }
 
-/// How many bytes from `at` on are equal to those from `earlier` on.
+/// Returns the length of the match between positions `earlier` and `at`.
 fn common(data: &[u8], earlier: usize, at: usize) -> usize {
     let word = |at: usize| data.get(at..)?.first_chunk().copied().map(u64::from_le_bytes);
     let mut equal = 0;
@@ -101,11 +102,11 @@ fn common(data: &[u8], earlier: usize, at: usize) -> usize {
     equal + pairs.take(COPY_MAX - equal).take_while(|(a, b)| a == b).count()
 }
 
-/// Appends the first `len` bytes as they are.
+/// Appends the first `len` bytes as literal runs.
 #[inline]
 fn push_runs(out: &mut Vec<u8>, bytes: &[u8], len: usize) {
     if let (..=RUN_MAX, Some(block)) = (len, bytes.first_chunk::<RUN_MAX>()) {
-        // A whole block is copied faster than a part of it.
+        // A fixed-size copy is faster than a variable-length one.
         let end = out.len() + len + usize::from(len > 0);
         out.push((len as u8).wrapping_sub(1));
         out.extend_from_slice(block);
@@ -127,16 +128,16 @@ fn push_copy(out: &mut Vec<u8>, distance: usize, len: usize) {
     out.push(distance as u8);
 }
 
-/// Whether so many compressed bytes can stand for a string of this length.
+/// Whether `packed` compressed bytes can expand to `len` bytes.
 pub(super) fn is_possible(packed: u64, len: u64) -> bool {
     len <= packed.saturating_mul(RATIO) && len <= i32::MAX as u64
 }
 
-/// Appends the decompressed form of `data`, which must have `len` bytes, to `out`. If it returns `None`, `out` may
-/// contain anything.
+/// Decompresses `data`, which must expand to exactly `len` bytes, and appends the result to `out`. On
+/// failure, returns `None` and leaves `out` with unspecified contents.
 pub(super) fn decompress(data: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
-    // Short pieces are copied as whole blocks, which may reach beyond the end.
+    // Add slack, because short runs are copied as fixed-size blocks that may extend past the end.
     out.resize(start + len + RUN_MAX, 0);
     let (room, mut rest, mut at) = (out.get_mut(start..)?, data, 0);
     while let Some((&first, after)) = rest.split_first() {
@@ -161,7 +162,8 @@ pub(super) fn decompress(data: &[u8], len: usize, out: &mut Vec<u8>) -> Option<(
     (at == len).then_some(())
 }
 
-/// Copies `len` bytes forwards. Source and target may overlap. Then a pattern repeats, and each step can copy more of it.
+/// Copies `len` bytes forwards. If source and destination overlap, the data is a repeating pattern, and each
+/// step can copy more than the last.
 #[inline]
 fn copy_back(room: &mut [u8], from: usize, mut to: usize, len: usize) -> Option<()> {
     const BLOCK: usize = 16;
@@ -198,7 +200,7 @@ mod tests {
         let mut unpacked = b"x".to_vec();
         decompress(&packed, text.len(), &mut unpacked).unwrap();
         assert_eq!(&unpacked[1..], text);
-        // Another author's decompressor gives the same result.
+        // Cross-check with an independent decompressor.
         assert_eq!(lzf::decompress(&packed, text.len()).unwrap(), text);
         Some(packed.len())
     }

@@ -1,6 +1,6 @@
-//! RDB, the snapshot format of Redis and Valkey: a reader and a writer.
+//! A reader and a writer for RDB, the snapshot format of Redis and Valkey.
 //!
-//! Source: `rdb.h` and `rdb.c` of Redis.
+//! Source: `rdb.h` and `rdb.c` in Redis.
 
 mod batch;
 mod batches;
@@ -42,18 +42,19 @@ pub use redis_blooms::bloom_header;
 pub(crate) use redis_blooms::bloom_of_header;
 pub use writer::{Piece, RdbWriter};
 
-/// The version that is written unless fields of hashes expire. It is the oldest one with every other type and field that we
-/// use, so Redis from 5 on and every Valkey can read it. (Redis 7.0 refuses version 11.)
+/// The RDB version written when no hash has expiring fields. It is the oldest version with all the other
+/// types and fields that we use, so Redis 5 or later and all Valkey releases can read it. (Redis 7.0 rejects
+/// version 11.)
 pub const WRITTEN_VERSION: u16 = 9;
 
-/// The format of one family of servers. Up to version 11 they agree. From then on Redis and Valkey count versions
-/// separately, and give different meanings to the same numbers of types and operations.
+/// The RDB variant of a server family. Redis and Valkey agree up to version 11. After that, they number
+/// versions independently and assign different meanings to the same type codes and opcodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dialect {
     /// Redis, and Valkey before 9: versions up to 79.
     #[default]
     Redis,
-    /// Valkey from 9 on: versions from 80 on.
+    /// Valkey 9 and later: versions 80 and above.
     Valkey,
 }
 
@@ -63,7 +64,7 @@ impl Dialect {
         if version < FIRST_OF_VALKEY { Self::Redis } else { Self::Valkey }
     }
 
-    /// The first version that has hashes whose fields expire, and the first bytes of its files.
+    /// Returns the first version that supports expiring hash fields, and its file header.
     fn with_expiring_fields(self) -> (u16, &'static [u8; 9]) {
         match self {
             Self::Redis => (12, b"REDIS0012"),
@@ -81,23 +82,24 @@ const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 /// The first version whose files end with a checksum.
 const FIRST_WITH_CRC: u16 = 5;
 
-/// Operation codes. They appear in the place of a value's type.
+/// Opcodes, which appear in place of a value type.
 mod opcode {
-    /// The lowest number that is taken for an operation, known or not.
+    /// The lowest number treated as an opcode, whether known or not.
     pub const FIRST: u8 = 224;
-    /// Our own, only in the base of an append-only file: the number and the id of a segment, before its first key.
+    /// Our extension, only in an AOF base file: a segment's number and ID, written before its first key.
     pub const SEGMENT: u8 = 224;
-    /// Our own, likewise: a key and its stub.
+    /// Our extension, only in an AOF base file: a key and its stub.
     pub const COLD_KEY: u8 = 225;
-    /// Our own, likewise: a key and its parts.
+    /// Our extension, only in an AOF base file: a key and its chunks.
     pub const PARTED_KEY: u8 = 226;
-    /// Our own, before the first key of an active-active site: the number of databases that clients see, and the contexts of the slots.
+    /// Our extension for active-active sites, written before the first key: the number of client-visible
+    /// databases and the slot contexts.
     pub const CONTEXTS: u8 = 227;
-    /// Our own, likewise: the dot of the next key.
+    /// Our extension for active-active sites: the dot of the next key.
     pub const DOT: u8 = 228;
-    /// In the dialect of Redis.
+    /// Redis dialect only.
     pub const KEY_META: u8 = 243;
-    /// In the dialect of Valkey.
+    /// Valkey dialect only.
     pub const SLOT_IMPORT: u8 = 243;
     pub const SLOT_INFO: u8 = 244;
     pub const FUNCTION2: u8 = 245;
@@ -113,7 +115,7 @@ mod opcode {
     pub const EOF: u8 = 255;
 }
 
-/// Types of values.
+/// Value type codes.
 mod kind {
     pub const STRING: u8 = 0;
     pub const LIST: u8 = 1;
@@ -135,76 +137,77 @@ mod kind {
     pub const STREAM_2: u8 = 19;
     pub const SET_LISTPACK: u8 = 20;
     pub const STREAM_3: u8 = 21;
-    /// In the dialect of Valkey.
+    /// Valkey dialect only.
     pub const HASH_2: u8 = 22;
-    /// From here on the numbers are those of Redis.
+    /// This type and the following ones use the Redis numbering.
     pub const HASH_METADATA: u8 = 24;
     pub const HASH_LISTPACK_EX: u8 = 25;
     pub const STREAM_4: u8 = 26;
     pub const STREAM_5: u8 = 27;
 
-    /// Whether any server has this type.
+    /// Whether `kind` is an unsupported type that some server is known to write.
     pub fn is_known(kind: u8) -> bool {
         describe(kind) != UNKNOWN
     }
 
     const UNKNOWN: &str = "unknown";
 
-    /// Describes a type that cannot be read, for the text of an error.
+    /// Describes an unsupported type for an error message.
     pub fn describe(kind: u8) -> &'static str {
         match kind {
-            6 | 7 => "a value of a module",
-            22 | 23 => "a hash of a release candidate of Redis 7.4, or a type of a newer Valkey",
-            28 => "an array of Redis",
+            6 | 7 => "a module value",
+            22 | 23 => "a hash from a Redis 7.4 release candidate, or a type from a newer Valkey",
+            28 => "a Redis array",
             _ => UNKNOWN,
         }
     }
 }
 
-/// The text of a library of functions.
+/// The source code of a function library.
 pub type Text = Arc<[u8]>;
 
-/// The beginning of the one text in [`Aux::functions`] that is no library, but the record of a shard about its sites. Snapshots have it
-/// as the auxiliary field `kv-site`. No library begins like this.
+/// Prefix of the one entry in [`Aux::functions`] that is a shard's site record rather than a library.
+/// Snapshots store it as the auxiliary field `kv-site`. No library can start with this prefix.
 pub const SITE_RECORD: &[u8] = b"kv-site:";
 
-/// The auxiliary fields of a snapshot, which describe it.
+/// A snapshot's auxiliary fields (its metadata).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Aux {
     /// Version of the writer (`redis-ver`).
     pub redis_ver: Option<String>,
-    /// When the snapshot was made, in seconds since 1970 (`ctime`).
+    /// Creation time in Unix seconds (`ctime`).
     pub ctime: Option<i64>,
-    /// Bytes that the data took in memory (`used-mem`).
+    /// Memory used by the data, in bytes (`used-mem`).
     pub used_mem: Option<u64>,
     /// The replication history that the data belongs to (`repl-id`).
     pub repl_id: Option<String>,
-    /// The offset in that history which the data corresponds to (`repl-offset`).
+    /// The replication offset that the data corresponds to (`repl-offset`).
     pub repl_offset: Option<u64>,
     /// The database that is selected in the replication stream at that offset (`repl-stream-db`).
     pub repl_stream_db: Option<u32>,
     /// The write epoch: the epoch of the last barrier that the data contains (`kv-write-epoch`).
     pub write_epoch: Option<Epoch>,
-    /// Whether the snapshot is the base of an append-only file (`aof-base`).
+    /// Whether the snapshot is an AOF base file (`aof-base`).
     pub aof_base: bool,
-    /// The texts of the libraries of functions, and perhaps a [`SITE_RECORD`]. Programs construct this type, so it can get no further field.
+    /// The source code of the function libraries, plus an optional [`SITE_RECORD`]. The record is stored here
+    /// because external code constructs this struct, so adding a field would be a breaking change.
     pub functions: Vec<Text>,
-    /// How many items of module data the snapshot contained. They were skipped.
+    /// Number of module data items that were skipped.
     pub left_out: u32,
 }
 
-/// An error in a snapshot, and where it is.
+/// A snapshot error and its position.
 #[derive(Debug, thiserror::Error)]
 #[error("RDB, at byte {offset}: {kind}")]
 pub struct RdbError {
-    /// The offset in bytes from the beginning.
+    /// Byte offset from the start of the snapshot.
     pub offset: u64,
     /// The error.
     pub kind: RdbErrorKind,
 }
 
 impl RdbError {
-    /// Whether the bytes could not be read at all. Otherwise they were read, but are not valid.
+    /// Whether the input could not be read, as opposed to being invalid.
     #[must_use]
     pub fn is_io(&self) -> bool {
         matches!(self.kind, RdbErrorKind::Io(_) | RdbErrorKind::Truncated)
@@ -217,14 +220,14 @@ pub enum RdbErrorKind {
     /// Reading failed.
     #[error("cannot be read: {0}")]
     Io(std::io::Error),
-    /// The bytes end too early.
-    #[error("it ends too early: the file is cut off")]
+    /// The input ended unexpectedly.
+    #[error("unexpected end of input: the file is truncated")]
     Truncated,
     /// This is not a snapshot.
-    #[error("it does not begin with REDIS or VALKEY and a version: this is no RDB file")]
+    #[error("not an RDB file: it does not begin with REDIS or VALKEY and a version")]
     NotRdb,
-    /// No server has this version after these first bytes.
-    #[error("version {0} is not supported: those of Redis are 1 to 79, those of Valkey begin at 80")]
+    /// The version is not valid for the file's magic string.
+    #[error("version {0} is not supported: Redis versions are 1 to 79, and Valkey versions begin at 80")]
     Version(u16),
     /// The checksum at the end does not match the content.
     #[error("CRC error: the checksum is {found:016x} but must be {expected:016x}: the file is corrupt")]
@@ -237,29 +240,29 @@ pub enum RdbErrorKind {
     /// A value has a type that is not supported.
     #[error("key {key:?} has type {kind} ({}), which is not supported", kind::describe(*kind))]
     UnsupportedType {
-        /// The key, shortened if it is long.
+        /// The key, truncated if it is long.
         key: String,
-        /// The number of the type in the format.
+        /// The RDB type code.
         kind: u8,
     },
-    /// An operation of a newer server. Its length is not known, so nothing behind it can be read.
-    #[error("operation {0} is not supported: it was written by a newer server")]
+    /// An opcode from a newer server. Its length is unknown, so the rest of the file cannot be read.
+    #[error("opcode {0} is not supported: it was written by a newer server")]
     UnsupportedOperation(u8),
-    /// Something else that is not supported.
+    /// Any other unsupported feature.
     #[error("{0} is not supported")]
     Unsupported(&'static str),
     /// The value of a key is not valid.
     #[error("the value of key {key:?} is corrupt: {what}")]
     CorruptValue {
-        /// The key, shortened if it is long.
+        /// The key, truncated if it is long.
         key: String,
-        /// What is wrong with it.
+        /// What is wrong with the value.
         what: &'static str,
     },
-    /// Something outside of a value is not valid.
+    /// Data outside a value is invalid.
     #[error("corrupt: {0}")]
     Corrupt(&'static str),
-    /// The number of a database that this node does not have.
-    #[error("database {0} does not exist here: raise the directive databases")]
+    /// The snapshot uses a database number that this node does not have.
+    #[error("database {0} does not exist here: raise the databases directive")]
     Database(u64),
 }

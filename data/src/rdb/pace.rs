@@ -1,15 +1,15 @@
-//! Slows down the writing and reading of snapshots, so that tests have time to act meanwhile. The directives are
-//! `rdb-key-save-delay` and `key-load-delay`, as in Redis, whose own tests use them.
+//! Throttles snapshot writing and loading, so that tests can act while they are in progress. Controlled by
+//! `rdb-key-save-delay` and `key-load-delay`, which the Redis test suite uses.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_core::directive::{Settings, Value};
 
-/// The shortest time for writing a key.
+/// Minimum time to write each key.
 pub static SAVING: Pace = Pace(AtomicI64::new(0));
 
-/// The shortest time for reading a key.
+/// Minimum time to load each key.
 pub static LOADING: Pace = Pace(AtomicI64::new(0));
 
 /// Microseconds per key. A negative number means keys per microsecond.
@@ -29,9 +29,9 @@ pub fn apply(settings: &Settings) {
 }
 
 impl Pace {
-    /// Waits until the time for `keys` keys since `began` is over.
+    /// Sleeps until the delay for `keys` keys has elapsed since `began`.
     pub fn keep(&self, began: Instant, keys: u64) {
-        /// Each wait is short, because the value can change meanwhile.
+        /// Sleep in short intervals, because the setting may change in the meantime.
         const MOST: Duration = Duration::from_millis(10);
         loop {
             let least = self.of(keys);
@@ -46,7 +46,7 @@ impl Pace {
         }
     }
 
-    /// The time that `keys` keys take.
+    /// The total delay for `keys` keys.
     pub fn of(&self, keys: u64) -> Duration {
         let pace = self.0.load(Ordering::Relaxed);
         let by = pace.unsigned_abs();

@@ -1,7 +1,8 @@
-//! The packed encodings of small collections: ziplist, listpack, intset and zipmap. Each is a string in the snapshot.
+//! Decoders for the packed encodings of small collections: ziplist, listpack, intset and zipmap. Each is
+//! stored as a string in the snapshot.
 //!
-//! The functions accept untrusted bytes, and pass the entries to `show` one by one. If they return `None`, the bytes
-//! are not valid, and the caller must discard the entries it got. The counts in the headers are not trusted.
+//! The decoders accept untrusted input and pass each entry to `show`. They return `None` for invalid input,
+//! in which case the caller must discard the entries already received. Counts in the headers are not trusted.
 
 use crate::keyspace::value::listpack::{self, i24};
 
@@ -43,7 +44,7 @@ impl Entry<'_> {
     }
 }
 
-/// The entries of a ziplist.
+/// Decodes the entries of a ziplist.
 pub(super) fn ziplist(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     if cursor.u32()? != data.len() {
@@ -85,7 +86,7 @@ fn ziplist_entry<'a>(cursor: &mut Cursor<'a>) -> Option<Entry<'a>> {
     }))
 }
 
-/// The entries of a listpack.
+/// Decodes the entries of a listpack.
 pub(super) fn listpack(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     if cursor.u32()? != data.len() {
@@ -100,7 +101,7 @@ pub(super) fn listpack(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     Some(())
 }
 
-/// The numbers of an intset.
+/// Decodes the integers of an intset.
 pub(super) fn intset(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     let width = cursor.u32()?;
@@ -119,7 +120,7 @@ pub(super) fn intset(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     Some(())
 }
 
-/// The keys and values of a zipmap, alternately.
+/// Decodes a zipmap as alternating keys and values.
 pub(super) fn zipmap(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     let mut cursor = Cursor(data);
     cursor.byte()?;
@@ -135,7 +136,7 @@ pub(super) fn zipmap(data: &[u8], mut show: impl FnMut(&[u8])) -> Option<()> {
     }
 }
 
-/// Reads a length. `Some(None)` is the end mark.
+/// Reads a length. Returns `Some(None)` at the end marker.
 fn zipmap_length(cursor: &mut Cursor<'_>) -> Option<Option<usize>> {
     match cursor.byte()? {
         255 => Some(None),
@@ -164,7 +165,7 @@ mod tests {
 
     #[test]
     fn listpack_numbers_keep_their_sign() {
-        // 13 bits -1, 16 bits -2, 24 bits -3, 7 bits 100, then the string "x".
+        // -1 in 13 bits, -2 in 16 bits, -3 in 24 bits, 100 in 7 bits, then the string "x".
         let body = b"\xdf\xff\x02\xf1\xfe\xff\x03\xf2\xfd\xff\xff\x04\x64\x01\x81x\x02\xff";
         let mut data = (body.len() as u32 + 6).to_le_bytes().to_vec();
         data.extend([5, 0]);

@@ -1,10 +1,11 @@
-//! Collections in parts in a snapshot. The base of an append-only file names their records; every other snapshot has their elements.
+//! Chunked collections in snapshots. An AOF base file refers to their disk records; all other snapshots
+//! contain their elements.
 //!
-//! | in the base | |
+//! | section in an AOF base file | contents |
 //! |---|---|
-//! | head | the operation, the key, the type, the time of the first field to expire |
-//! | each part | 1, or 2 in the second tree; its fence, count, bytes and filter; its record, with the id of a new segment; its changes |
-//! | end | 0; for a stream also its length, its first ID, and a stream with its newest block and its groups |
+//! | header | opcode, key, type, earliest field expiry time |
+//! | each chunk | tree (1: main, 2: secondary); fence, count, size and filter; record, plus the segment ID on first use; changes |
+//! | trailer | 0; for a stream, also its length, its first ID, and a stream that holds its newest block and its groups |
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -21,22 +22,23 @@ use crate::keyspace::value::parted::{Assembly, Excerpt, Filter, StoredPart};
 use crate::keyspace::value::stream::{Marks, StreamId};
 use crate::keyspace::{EntryRef, ValueRef};
 
-/// How many bytes of a stream are written in a step.
+/// Bytes of a stream to write per step.
 const BLOCKS: usize = 8 * 1024;
 
-/// A collection in parts as it was at one moment, which is written bit by bit. Nothing else may be written in between.
+/// A point-in-time copy of a chunked collection that is written incrementally. Nothing else may be written to
+/// the snapshot between its steps.
 #[derive(Debug)]
 pub struct PartedValue {
     key: Box<[u8]>,
     copy: Value,
-    /// `None` once it is written.
+    /// The header, or `None` once it has been written.
     head: Option<RdbWriter>,
     rest: Rest,
 }
 
 #[derive(Debug)]
 enum Rest {
-    /// The position of the next part, and the segments whose ids were written.
+    /// The position of the next chunk, and the segments whose IDs have been written.
     Names(usize, HashSet<u32>),
     Elements(Excerpt, Layout),
     /// The last block that was written.
@@ -44,7 +46,7 @@ enum Rest {
 }
 
 impl PartedValue {
-    /// `None` if the entry is not in parts.
+    /// Returns `None` if the entry is not chunked.
     pub(super) fn of(
         writer: &RdbWriter,
         db: usize,
@@ -68,10 +70,10 @@ impl PartedValue {
         Some(Self { key: entry.key.into(), copy: entry.value.to_value(), head: Some(head), rest })
     }
 
-    /// Writes the next part. Returns whether the value is complete.
+    /// Writes the next chunk. Returns whether the value is complete.
     ///
     /// # Errors
-    /// If a part cannot be read.
+    /// If a chunk cannot be read.
     pub fn step(&mut self, writer: &mut RdbWriter) -> Result<bool, Unreadable> {
         self.head.take().into_iter().for_each(|head| writer.append(&head));
         match (&mut self.rest, &mut self.copy) {
@@ -97,7 +99,7 @@ impl PartedValue {
         }
     }
 
-    /// The copy of the collection. It may be the last one, and take long to free.
+    /// Returns the copy of the collection. It may be the last reference, and therefore slow to free.
     #[must_use]
     pub fn into_value(self) -> Value {
         self.copy
@@ -132,14 +134,15 @@ impl Piece {
     }
 }
 
-/// Reads what follows the key of a collection whose records are named. `show` hears of segments, and of growth.
+/// Reads a collection whose records are stored by reference, starting after its key. Reports segments and
+/// growth to `show`.
 pub(super) fn read<R: BufRead>(
     source: &mut Source<R>,
     parts: &Arc<Parts>,
     mut show: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Value, RdbError> {
     let assembly = Assembly::new(parts, (source.byte()?, source.length()?));
-    let mut assembly = assembly.ok_or_else(|| source.corrupt("the type of a collection in parts"))?;
+    let mut assembly = assembly.ok_or_else(|| source.corrupt("a chunked collection has an unknown type"))?;
     let (mut name, mut changes, mut segments) = (Vec::new(), Vec::new(), HashSet::new());
     while let tree @ 1.. = source.byte()? {
         let order = u64::from_le_bytes(source.array()?);
@@ -162,7 +165,7 @@ pub(super) fn read<R: BufRead>(
             changes: &changes,
         };
         if !assembly.add(part) {
-            return Err(source.corrupt("a segment in the folder \"values\" is too short"));
+            return Err(source.corrupt("a segment in the \"values\" directory is too short"));
         }
         show(Found::Growing(None)).map_err(|kind| source.error(kind))?;
     }
@@ -175,6 +178,6 @@ pub(super) fn read<R: BufRead>(
         ..Marks::default()
     };
     let stream = streams::stream(source, kind::STREAM_3, &mut name, &mut None)?;
-    let stream = stream.ok_or_else(|| source.corrupt("the end of a stream in parts"))?;
+    let stream = stream.ok_or_else(|| source.corrupt("a chunked stream has an invalid trailer"))?;
     Ok(assembly.finish(Some((stream, marks))))
 }

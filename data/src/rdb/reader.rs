@@ -1,4 +1,5 @@
-//! Reads a snapshot item by item. All bytes are checked; an error contains the offset of the first invalid one.
+//! Reads a snapshot item by item. All input is validated, and errors report the offset of the first invalid
+//! byte.
 
 use std::io::BufRead;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::keyspace::tier::Parts;
 use crate::keyspace::value::{End, Hash, Kind, List, Set, Shape, Value, ZSet};
 use crate::keyspace::{EntryRef, Stub, Usage, ValueRef};
 
-/// How many bytes of a key an error shows.
+/// Keys in error messages are truncated to this many bytes.
 const SHOWN_KEY: usize = 128;
 
 /// The value of a key.
@@ -36,16 +37,16 @@ pub struct Item<'a> {
     pub key: &'a [u8],
     /// The value.
     pub content: Content<'a>,
-    /// When it expires, in Unix milliseconds; 0: never.
+    /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub expire_at: u64,
-    /// How it was used, if the snapshot says so.
+    /// Access metadata, if the snapshot contains any.
     pub usage: Option<Usage>,
     /// The auxiliary fields of the snapshot that were read so far.
     pub aux: &'a Aux,
 }
 
 impl Item<'_> {
-    /// The item as it is written to another snapshot, without its record of use.
+    /// Returns the item as an entry for writing to another snapshot, without its access metadata.
     #[must_use]
     pub fn entry(&self) -> EntryRef<'_> {
         let value = match &self.content {
@@ -56,11 +57,13 @@ impl Item<'_> {
     }
 }
 
-/// Reads a whole snapshot with its checksum, and passes every item to `show`. It consumes no input behind the snapshot.
-/// Returns the auxiliary fields. Of an active-active site it shows what clients see.
+/// Reads a whole snapshot, verifies its checksum and passes every item to `show`. Returns the auxiliary
+/// fields. No input past the end of the snapshot is consumed. For an active-active site, only client-visible
+/// keys are passed.
 ///
 /// # Errors
-/// If the snapshot is not valid, or if `show` refuses an item. The caller must then discard the items it got.
+/// If the snapshot is invalid or `show` rejects an item. The caller must then discard the items already
+/// received.
 pub fn read(
     input: impl BufRead,
     mut show: impl FnMut(Item<'_>) -> Result<(), RdbErrorKind>,
@@ -82,25 +85,25 @@ pub fn read(
     )
 }
 
-/// The error for a snapshot that names values on disk, where there are none.
+/// The error for a snapshot that refers to values on disk when no value log is available.
 pub(super) const NO_DISK: RdbErrorKind =
-    RdbErrorKind::Unsupported("a file with values on disk (kv-tiering) without its folder \"values\"");
+    RdbErrorKind::Unsupported("a file with values on disk (kv-tiering) without its \"values\" directory");
 
-/// What is needed to decompress a string later.
+/// The information needed to decompress a string later.
 #[derive(Clone, Copy)]
 pub(super) struct Packing {
-    /// The length that the string will have.
+    /// The decompressed length.
     pub(super) len: usize,
-    /// Its end in the snapshot, for an error.
+    /// The string's end offset in the snapshot, for error reporting.
     pub(super) offset: u64,
 }
 
-/// What a snapshot holds.
+/// An event produced while reading a snapshot.
 pub(super) enum Found<'a> {
     Item(Item<'a>),
-    /// An item whose text is still compressed.
+    /// An item whose string is still compressed.
     Packed(Item<'a>, Packing),
-    /// The snapshot is of an active-active site, whose clients see this many databases.
+    /// The snapshot comes from an active-active site with this many client-visible databases.
     Contexts(usize, crate::keyspace::StoredSlots),
     /// The dot of the next item.
     Dot(Dot),
@@ -110,7 +113,7 @@ pub(super) enum Found<'a> {
     },
     /// A collection is about to be read. These are the auxiliary fields so far.
     Begin(&'a Aux),
-    /// A collection that is being read has grown. Its elements so far may be put into parts.
+    /// The collection being read has grown. The receiver may split it into chunks.
     Growing(Option<&'a mut Value>),
     Cold {
         db: u64,
@@ -119,14 +122,14 @@ pub(super) enum Found<'a> {
         expire_at: u64,
         usage: Option<Usage>,
     },
-    /// Nothing follows, and the checksum is right.
+    /// The snapshot is complete and its checksum is valid.
     End,
 }
 
-/// Is told whenever a collection that is being read has grown.
+/// A callback that runs whenever the collection being read has grown.
 pub(super) type Growth<'a> = Option<&'a mut dyn FnMut(&mut Value)>;
 
-/// Tells of the growth of a collection of a known type.
+/// Runs the growth callback for a collection of a concrete type.
 pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
     if let Some(tell) = growth {
         let mut value = std::mem::take(typed).into_value();
@@ -135,8 +138,8 @@ pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
     }
 }
 
-/// Like [`read`], for a snapshot that may name values on disk. Only with `parts` is growth shown. `takes_packed` says for which
-/// keys a string may stay compressed.
+/// Like [`read`], for a snapshot that may refer to values on disk. Growth is only reported if `parts` is
+/// given. `takes_packed` selects the keys whose strings may be passed on still compressed.
 pub(super) fn read_all(
     input: impl BufRead,
     parts: Option<&Arc<Parts>>,
@@ -172,7 +175,7 @@ pub(super) fn read_all(
             opcode::CONTEXTS => {
                 source.string(&mut text)?;
                 let (databases, contexts) =
-                    Wire::decode(&text).map_err(|_| source.corrupt("the contexts of the slots"))?;
+                    Wire::decode(&text).map_err(|_| source.corrupt("the slot contexts are invalid"))?;
                 show(Found::Contexts(databases, contexts)).map_err(|kind| source.error(kind))?;
             }
             opcode::DOT => {
@@ -185,8 +188,8 @@ pub(super) fn read_all(
             opcode::COLD_KEY if aux.aof_base => {
                 source.string(&mut key)?;
                 source.string(&mut text)?;
-                let stub =
-                    Stub::from_bytes(&text).ok_or_else(|| source.corrupt("the place of a value on disk"))?;
+                let stub = Stub::from_bytes(&text)
+                    .ok_or_else(|| source.corrupt("the disk location of a value is invalid"))?;
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
                 show(Found::Cold { db, key: &key, stub, expire_at, usage })
                     .map_err(|kind| source.error(kind))?;
@@ -205,7 +208,7 @@ pub(super) fn read_all(
             }
             kind => {
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
-                // A string that has arrived whole is shown where it is.
+                // Fast path: pass a fully buffered string without copying it.
                 let (start, ready) = (source.offset(), source.peek());
                 if kind == kind::STRING
                     && let Some((key, rest)) = split_plain(ready)
@@ -233,7 +236,7 @@ pub(super) fn read_all(
                             outcome = show(Found::Growing(Some(value)));
                         }
                         if outcome.is_err() {
-                            // The rest is read and dropped, because there is no room for it.
+                            // There is no memory for the rest of the value, so read and discard it.
                             *value = Value::string(b"");
                         }
                     };
@@ -301,21 +304,22 @@ fn note_aux(aux: &mut Aux, name: &[u8], value: &[u8]) {
     }
 }
 
-/// Skips what is not needed: sizes, and additional data of modules.
+/// Skips data that is not needed: size hints and module auxiliary data.
 fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> {
     match opcode {
         opcode::SLOT_INFO => (0..3).try_for_each(|_| source.length().map(drop)),
         opcode::RESIZE_DB => (0..2).try_for_each(|_| source.length().map(drop)),
         opcode::MODULE_AUX => source.length().and_then(|_| skip_module_data(source)),
         opcode::FUNCTION_PRE_GA => {
-            Err(source.error(RdbErrorKind::Unsupported("a function of a release candidate of Redis 7")))
+            Err(source.error(RdbErrorKind::Unsupported("a function from a Redis 7 release candidate")))
         }
-        opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished import of slots"))),
+        opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished slot import"))),
         _ => Err(source.error(RdbErrorKind::UnsupportedOperation(opcode))),
     }
 }
 
-/// Skips what modules have attached to the next key: for each of them four bytes that name it, and its data.
+/// Skips the module metadata attached to the next key. Each item is a four-byte identifier followed by its
+/// data.
 pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
     (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source)))
 }
@@ -328,7 +332,7 @@ fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> 
             3 => source.array::<4>().map(drop)?,
             4 => source.array::<8>().map(drop)?,
             5 => source.short_string().map(drop)?,
-            _ => return Err(source.corrupt("an unknown type in the data of a module")),
+            _ => return Err(source.corrupt("unknown type in module data")),
         }
     }
 }
@@ -348,12 +352,12 @@ pub(super) struct Builder {
 }
 
 impl Builder {
-    /// For collections of this shape.
+    /// Creates a builder for collections of the given shape.
     pub(super) fn shaped(shape: Shape) -> Self {
         Self { shape: Some(shape), ..Self::default() }
     }
 
-    /// A collection to begin with.
+    /// Returns the empty collection to start from.
     fn empty<T: Kind>(&self) -> Value {
         let mut value = T::default().into_value();
         self.shape.into_iter().for_each(|shape| shape.before_elements(&mut value));
@@ -384,7 +388,7 @@ impl Builder {
         }
     }
 
-    /// Whether all entries were valid. The builder can then be used for another collection.
+    /// Returns `None` if any entry was invalid. Resets the builder for the next collection.
     fn finish(&mut self) -> Option<()> {
         let Self { half, wrong, .. } = *self;
         (self.half, self.wrong) = (false, false);
@@ -407,24 +411,20 @@ pub(super) fn collection<R: BufRead>(
         kind::MODULE if [blooms::ID, super::redis_blooms::ID].contains(&module) => {
             let read = if module == blooms::ID { blooms::bloom } else { super::redis_blooms::bloom };
             let bloom = read(source, text)?;
-            return bloom
-                .map(Value::from)
-                .ok_or_else(|| corrupt(source, "the parts of a Bloom filter do not fit"));
+            return bloom.map(Value::from).ok_or_else(|| corrupt(source, "the Bloom filter is inconsistent"));
         }
         _ if fields::is_expiring(kind, version) => {
             let empty = Hash::of_mut(&mut builder.empty::<Hash>()).map(std::mem::take).unwrap_or_default();
             let hash = fields::hash(source, kind, text, empty, growth)?;
             return hash
                 .map(Value::from)
-                .ok_or_else(|| corrupt(source, "the fields and their times do not fit"));
+                .ok_or_else(|| corrupt(source, "the hash fields or their expiry times are invalid"));
         }
         kind::STREAM | kind::STREAM_2 | kind::STREAM_3 | kind::STREAM_4 | kind::STREAM_5
             if kind <= kind::STREAM_3 || Dialect::of(version) == Dialect::Redis =>
         {
             let stream = streams::stream(source, kind, text, growth)?;
-            return stream
-                .map(Value::from)
-                .ok_or_else(|| corrupt(source, "the parts of a stream do not fit"));
+            return stream.map(Value::from).ok_or_else(|| corrupt(source, "the stream is inconsistent"));
         }
         kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
             List::default().into_value()
@@ -459,7 +459,7 @@ pub(super) fn collection<R: BufRead>(
     let whole = builder.finish();
     read.and(whole)
         .map(|()| value)
-        .ok_or_else(|| corrupt(source, "a packed collection or a score does not read"))
+        .ok_or_else(|| corrupt(source, "a packed collection or a score cannot be decoded"))
 }
 
 /// Reads a count, and `width` strings for each item.
@@ -469,7 +469,8 @@ fn entries<R: BufRead>(
     text: &mut Vec<u8>,
     mut add: impl FnMut(&[u8]),
 ) -> Result<Option<()>, RdbError> {
-    let count = source.length()?.checked_mul(width).ok_or_else(|| source.corrupt("an impossible count"))?;
+    let count =
+        source.length()?.checked_mul(width).ok_or_else(|| source.corrupt("an element count is too large"))?;
     for _ in 0..count {
         source.string(text)?;
         add(text);
@@ -501,7 +502,8 @@ fn zset<R: BufRead>(
     Ok(Some(()))
 }
 
-/// Reads a score of the first version of sorted sets: a length or a mark, then decimal digits.
+/// Reads a score in the original sorted set format: either a special-value marker, or a length followed by
+/// decimal digits.
 fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbError> {
     Ok(match source.byte()? {
         253 => None,
@@ -515,8 +517,8 @@ fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbErro
     })
 }
 
-/// Reads a list that consists of packed lists. In the second version, large elements are stored separately between
-/// these.
+/// Reads a quicklist, which is a sequence of packed lists. In version 2, large elements are stored as
+/// separate plain nodes.
 fn quicklist<R: BufRead>(
     source: &mut Source<R>,
     second: bool,

@@ -1,4 +1,5 @@
-//! A value as a record on disk: its shape, and then the bytes of a string, or the type and the elements as in a snapshot.
+//! The disk record format of a value: its shape, followed by either the raw string or the RDB type and
+//! elements.
 
 use kv_disk::Locator;
 
@@ -9,15 +10,15 @@ use super::{Dialect, FIRST_OF_VALKEY, Layout, kind};
 use crate::keyspace::ValueRef;
 use crate::keyspace::value::{Seed, Shape, Value};
 
-/// The types of values, by the tags of their records.
+/// Value type names, indexed by record tag.
 const TYPES: [&str; 7] = ["string", "list", "hash", "set", "zset", "stream", "bloomfltr"];
 
-/// The name of the type of a record, as `TYPE` returns it.
+/// Returns a record's type name, as reported by `TYPE`.
 pub(crate) fn type_name(locator: Locator) -> &'static str {
     TYPES.get(usize::from(locator.tag())).unwrap_or(&"none")
 }
 
-/// Replaces the content of `out` by the record of a value. Returns its tag.
+/// Encodes a value into `out`, replacing its contents. Returns the record tag.
 pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
     out.clear();
     match Shape::of(value) {
@@ -42,7 +43,8 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> u8 {
     TYPES.iter().position(|name| *name == value.type_name()).unwrap_or_default() as u8
 }
 
-/// Calls `show` with the value of a record, without a copy if it is a string. `None` if the record is not valid.
+/// Calls `show` with a record's value, without copying it if it is a string. Returns `None` if the record is
+/// invalid.
 pub(crate) fn show<R>(locator: Locator, record: &[u8], show: impl FnOnce(ValueRef<'_>) -> R) -> Option<R> {
     match (locator.tag(), record.split_first()?) {
         (0, (shape, bytes)) => Some(show(ValueRef::Str { bytes, edited: *shape != 0 })),
@@ -50,7 +52,7 @@ pub(crate) fn show<R>(locator: Locator, record: &[u8], show: impl FnOnce(ValueRe
     }
 }
 
-/// The value of a record. `None` if the record is not valid.
+/// Decodes a record. Returns `None` if it is invalid.
 pub(crate) fn decode(locator: Locator, record: &[u8]) -> Option<Value> {
     if locator.tag() == 0 {
         return show(locator, record, |value| value.to_value());

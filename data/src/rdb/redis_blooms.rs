@@ -1,11 +1,11 @@
-//! Bloom filters in the forms of RedisBloom: in a snapshot, and as the header that `BF.SCANDUMP` gives before the bits.
+//! The RedisBloom formats for Bloom filters: the snapshot format, and the header that `BF.SCANDUMP` returns before the bits.
 //!
 //! ```text
-//! snapshot: items | arrays | options | expansion | (capacity | error rate | probes | bits per item | bits | 0 | bytes | items)... | end
-//! header:   items | arrays | options | expansion | (bytes | bits | items | error rate | bits per item | probes | capacity | 0)...
+//! snapshot: items | layers | options | expansion | (capacity | error rate | probes | bits per item | bits | 0 | bytes | items)... | end
+//! header:   items | layers | options | expansion | (bytes | bits | items | error rate | bits per item | probes | capacity | 0)...
 //! ```
 //!
-//! The header of a filter of valkey-bloom's kind goes on with the tightening and the seed. RedisBloom refuses it.
+//! For a valkey-bloom filter, the header is followed by the tightening ratio and the seed. RedisBloom rejects such a header.
 
 use std::io::BufRead;
 use std::sync::Arc;
@@ -17,27 +17,27 @@ use super::writer::push_length;
 use crate::keyspace::value::Bloom;
 use crate::keyspace::value::bloom::{Layer, Plan, Scheme, bits_per_item};
 
-/// The id of the module's type: `MBbloom--` in nine characters of six bits, and the version 4 in ten bits.
+/// The module type ID: `MBbloom--` as nine 6-bit characters, followed by version 4 in 10 bits.
 pub(super) const ID: u64 = 0x3016_e5a2_89be_f804;
 
-/// The options of every filter since RedisBloom 2.2: arrays of any size, and hashes of 64 bits.
+/// The option flags set on every filter since RedisBloom 2.2: arbitrary layer sizes and 64-bit hashes.
 const USUAL: u32 = 1 | 4;
-/// The option of a filter that does not grow.
+/// The option flag for a non-scaling filter.
 const FIXED: u32 = 8;
 
-/// The options and the expansion of a filter. One that does not grow has the usual expansion.
+/// Returns a filter's option flags and expansion. A non-scaling filter reports the default expansion.
 fn growth(plan: &Plan) -> [u32; 2] {
     if plan.expansion == 0 { [USUAL | FIXED, Plan::default().expansion] } else { [USUAL, plan.expansion] }
 }
 
-/// The plan of a filter with this first array, or `None` if its options are not the usual ones.
+/// Derives a filter's parameters from its first layer. Returns `None` if the option flags are unsupported.
 fn plan_of([options, expansion]: [u32; 2], capacity: u64, error_rate: f64) -> Option<Plan> {
     let expansion = if options & FIXED == 0 { expansion } else { 0 };
     let plan = Plan { capacity, error_rate, expansion, scheme: Scheme::Redis, ..Plan::default() };
     (options & !FIXED == USUAL).then_some(plan)
 }
 
-/// The arrays, each with its error rate and its number of items.
+/// Iterates over the layers with their error rates and item counts.
 fn arrays(bloom: &Bloom) -> impl Iterator<Item = (&Layer, f64, u64)> {
     bloom.layers().iter().enumerate().map(|(index, layer)| {
         let items = if index + 1 == bloom.layers().len() { bloom.in_last() } else { layer.capacity() };
@@ -45,7 +45,7 @@ fn arrays(bloom: &Bloom) -> impl Iterator<Item = (&Layer, f64, u64)> {
     })
 }
 
-/// The bytes of a filter in a snapshot behind the id, in blocks.
+/// Serializes a filter for a snapshot, excluding the module type ID, as a list of blocks.
 pub(super) fn blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
     let (mut blocks, mut out) = (Vec::new(), Vec::new());
     let [options, expansion] = growth(bloom.plan()).map(u64::from);
@@ -70,7 +70,8 @@ pub(super) fn blocks(bloom: &Bloom) -> Vec<Arc<Vec<u8>>> {
     blocks
 }
 
-/// Reads a filter of a snapshot behind the id. Returns `None` if it is not valid, or older than RedisBloom 2.2.
+/// Reads the filter that follows the module type ID. Returns `None` if it is invalid or predates RedisBloom
+/// 2.2.
 pub(super) fn bloom<R: BufRead>(
     source: &mut Source<R>,
     text: &mut Vec<u8>,
@@ -98,7 +99,7 @@ pub(super) fn bloom<R: BufRead>(
     Ok(plan.flatten().and_then(|plan| Bloom::of(plan, layers, in_last)))
 }
 
-/// Everything of a filter but its bits, as `BF.LOADCHUNK` takes it.
+/// Serializes a filter's metadata, without its bits, in the format that `BF.LOADCHUNK` accepts.
 #[must_use]
 pub fn bloom_header(bloom: &Bloom) -> Vec<u8> {
     let (plan, mut out) = (bloom.plan(), bloom.items().to_le_bytes().to_vec());

@@ -1,25 +1,27 @@
-//! The input of a snapshot. It counts bytes, computes the checksum, and decodes lengths and strings.
+//! The low-level snapshot input. It tracks the offset, computes the checksum, and decodes lengths and
+//! strings.
 
 use std::io::{BufRead, ErrorKind};
 
 use super::{CRC, RdbError, RdbErrorKind, lzf};
 
-/// The most memory to allocate for a length before its bytes have arrived.
+/// Maximum preallocation for a declared length before the data has arrived.
 const CHUNK: usize = 64 * 1024;
 
-/// A length, or the mark of a specially encoded string.
+/// A length, or the marker of a specially encoded string.
 pub(super) enum Length {
     Plain(u64),
     Encoded(u8),
 }
 
-/// A reader that knows its offset and keeps a running checksum. It takes bytes from the input's buffer, but consumes
-/// them only when [`Source::settle`] is called or the buffer is used up. It never consumes bytes that nobody asked for.
+/// A reader that tracks its offset and a running checksum. It reads directly from the input's buffer, and
+/// defers `consume` until [`Source::settle`] is called or the buffer is exhausted. It never consumes more
+/// than was requested.
 pub(super) struct Source<R> {
     input: R,
-    /// The number of consumed bytes. They are in the checksum.
+    /// Number of bytes consumed and included in the checksum.
     consumed: u64,
-    /// How many bytes of the input's buffer were taken but not consumed yet.
+    /// Number of bytes read from the input's buffer but not yet consumed.
     taken: usize,
     crc: crc_fast::Digest,
     packed: Vec<u8>,
@@ -34,20 +36,20 @@ impl<R: BufRead> Source<R> {
         RdbError { offset: self.offset(), kind }
     }
 
-    /// How many bytes were taken so far.
+    /// The number of bytes read so far.
     #[inline]
     pub fn offset(&self) -> u64 {
         self.consumed + self.taken as u64
     }
 
-    /// The bytes that can be taken without waiting.
+    /// Returns the bytes that can be read without blocking.
     #[inline]
     pub fn peek(&mut self) -> &[u8] {
         let ready = if self.taken > 0 { self.input.fill_buf().unwrap_or_default() } else { &[] };
         ready.get(self.taken..).unwrap_or_default()
     }
 
-    /// Takes bytes that [`Source::peek`] has shown.
+    /// Advances past bytes returned by [`Source::peek`].
     #[inline]
     pub fn skip(&mut self, count: usize) {
         self.taken += count;
@@ -57,13 +59,13 @@ impl<R: BufRead> Source<R> {
         self.error(RdbErrorKind::Corrupt(what))
     }
 
-    /// The checksum of all bytes taken so far.
+    /// The checksum of all bytes read so far.
     pub fn checksum(&mut self) -> u64 {
         self.settle();
         self.crc.finalize()
     }
 
-    /// Consumes the bytes that were taken, and adds them to the checksum.
+    /// Consumes the bytes read so far and adds them to the checksum.
     pub fn settle(&mut self) {
         if self.taken > 0 {
             let ready = self.input.fill_buf().unwrap_or_default();
@@ -74,7 +76,7 @@ impl<R: BufRead> Source<R> {
         }
     }
 
-    /// Waits until at least one byte is there.
+    /// Blocks until at least one byte is available.
     fn wait(&mut self) -> Result<(), RdbError> {
         loop {
             match self.input.fill_buf() {
@@ -86,7 +88,7 @@ impl<R: BufRead> Source<R> {
         }
     }
 
-    /// The available bytes that were not taken yet. There is at least one.
+    /// Returns the unread buffered bytes, blocking until there is at least one.
     #[inline]
     fn ready(&mut self) -> Result<&[u8], RdbError> {
         if self.peek().is_empty() {
@@ -115,7 +117,8 @@ impl<R: BufRead> Source<R> {
         Ok(array)
     }
 
-    /// Appends exactly `len` bytes to `out`. Memory grows with the bytes that arrive, so a false length does no harm.
+    /// Appends exactly `len` bytes to `out`. The buffer grows only as data arrives, so a bogus length cannot
+    /// exhaust memory.
     pub fn append(&mut self, len: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
         let mut missing = len;
         out.reserve(usize::try_from(len).unwrap_or(CHUNK).min(CHUNK));
@@ -140,7 +143,7 @@ impl<R: BufRead> Source<R> {
             2 => match first {
                 0x80 => Length::Plain(u64::from(u32::from_be_bytes(self.array()?))),
                 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
-                _ => return Err(self.corrupt("an unknown encoding of a length")),
+                _ => return Err(self.corrupt("unknown length encoding")),
             },
             _ => Length::Encoded(first & 0x3f),
         })
@@ -149,14 +152,14 @@ impl<R: BufRead> Source<R> {
     pub fn length(&mut self) -> Result<u64, RdbError> {
         match self.length_or_encoding()? {
             Length::Plain(length) => Ok(length),
-            Length::Encoded(_) => Err(self.corrupt("an encoded string where a length must be")),
+            Length::Encoded(_) => Err(self.corrupt("expected a length, but found an encoded string")),
         }
     }
 
     /// Reads a string into `out`, which is cleared first.
     pub fn string(&mut self, out: &mut Vec<u8>) -> Result<(), RdbError> {
         out.clear();
-        // Most strings are short, and have arrived whole.
+        // Fast path: most strings are short and already fully buffered.
         let ready = self.ready()?;
         if let Some((text, rest)) = split_plain(ready) {
             out.extend_from_slice(text);
@@ -169,14 +172,14 @@ impl<R: BufRead> Source<R> {
             Length::Encoded(1) => i16::from_le_bytes(self.array()?).into(),
             Length::Encoded(2) => i32::from_le_bytes(self.array()?),
             Length::Encoded(3) => return self.compressed(out),
-            Length::Encoded(_) => return Err(self.corrupt("an unknown encoding of a string")),
+            Length::Encoded(_) => return Err(self.corrupt("unknown string encoding")),
         };
-        // Redis stores small integers as numbers. They become strings again.
+        // Redis stores small integers in binary. Convert them back to strings.
         out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
         Ok(())
     }
 
-    /// Reads a string into a buffer of its own.
+    /// Reads a string into a new buffer.
     pub fn short_string(&mut self) -> Result<Vec<u8>, RdbError> {
         let mut text = Vec::new();
         self.string(&mut text)?;
@@ -199,12 +202,12 @@ impl<R: BufRead> Source<R> {
 }
 
 /// The error for a compressed string that is not valid.
-pub(super) const NOT_LZF: RdbErrorKind = RdbErrorKind::Corrupt("a compressed string does not unpack");
+pub(super) const NOT_LZF: RdbErrorKind = RdbErrorKind::Corrupt("a compressed string cannot be decompressed");
 
 /// The first byte of a compressed string.
 pub(super) const COMPRESSED: u8 = 0xc3;
 
-/// The length below 4 GB that `bytes` begin with, and the rest.
+/// Decodes a length below 4 GB from the start of `bytes`, and returns it with the remaining bytes.
 #[inline]
 fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     match bytes {
@@ -219,13 +222,15 @@ fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     }
 }
 
-/// The string that `bytes` begin with, and the rest. `None` if it is cut off, compressed, or stored as a number.
+/// Returns the string at the start of `bytes` and the remaining bytes, or `None` if the string is incomplete,
+/// compressed or integer-encoded.
 #[inline]
 pub(super) fn split_plain(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     split_length(bytes).and_then(|(len, rest)| rest.split_at_checked(len))
 }
 
-/// Like [`split_plain`], also for a compressed string. That stays as it is, and comes with the length that it stands for.
+/// Like [`split_plain`], but also accepts a compressed string, which is returned still compressed along with
+/// its decompressed length.
 #[inline]
 pub(super) fn split_string(bytes: &[u8]) -> Option<(&[u8], Option<usize>, &[u8])> {
     let [COMPRESSED, rest @ ..] = bytes else {

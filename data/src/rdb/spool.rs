@@ -1,7 +1,8 @@
-//! Reads the values on disk for a snapshot, in the order in which they lie there.
+//! Reads cold values for a snapshot in on-disk order.
 //!
-//! The snapshot meets keys in another order, and faster than their values can be read. So the keys go to a temporary file, in
-//! buckets by segment. Afterwards a thread sorts one bucket at a time, and reads its values.
+//! The snapshot visits keys in a different order, and faster than their values can be read. The keys are
+//! therefore spooled to a temporary file, bucketed by segment. A background thread then sorts one bucket at a
+//! time and reads its values.
 
 use std::fs::File;
 use std::io;
@@ -17,13 +18,13 @@ use super::{RdbWriter, record};
 use crate::keyspace::{EntryRef, Stub, Unreadable};
 
 const BUCKETS: usize = 64;
-/// How many bytes of a bucket are written at a time.
+/// A bucket is flushed when it reaches this many bytes.
 const KEYS: usize = 16 * 1024;
-/// How many bytes of the snapshot the thread passes on at a time, and how many such pieces may wait.
+/// Size of the snapshot pieces that the thread produces, and the maximum number of queued pieces.
 const PIECE: usize = 128 * 1024;
 const AHEAD: usize = 4;
 
-/// A bucket and some of its keys, or `None` after the last ones.
+/// A bucket index and a batch of its keys, or `None` after the last batch.
 type Input = Option<(usize, Vec<u8>)>;
 
 /// A piece of the snapshot, or `None` after the last one.
@@ -32,15 +33,15 @@ type Output = Result<Option<RdbWriter>, String>;
 #[derive(Debug)]
 pub(super) struct Spool {
     buckets: Vec<Vec<u8>>,
-    /// `None` after the last key. The thread ends at once if this is dropped before that.
+    /// `None` after the last key. Dropping the sender earlier makes the thread exit immediately.
     keys: Option<Sender<Input>>,
     output: Receiver<Output>,
-    /// How much output waits, or is about to.
+    /// Number of outputs that are queued or about to be.
     ready: Arc<AtomicUsize>,
 }
 
 impl Spool {
-    /// `blank` is a writer with the settings of the snapshot.
+    /// Starts the reader thread. `blank` is an empty writer with the snapshot's settings.
     pub(super) fn new(pin: Pin, blank: RdbWriter) -> Self {
         let ((keys, incoming), (sender, output)) = (channel(), sync_channel(AHEAD));
         let ready = Arc::new(AtomicUsize::new(0));
@@ -67,12 +68,12 @@ impl Spool {
         }
         .write(bucket);
         if bucket.len() >= KEYS {
-            // If the thread has ended, its output says why.
+            // If the thread has exited, its output carries the error.
             let _ = keys.send(Some((index, std::mem::take(bucket))));
         }
     }
 
-    /// Adds the next piece to `writer`, if there is one. Returns whether all were added.
+    /// Appends the next piece to `writer`, if one is ready. Returns whether all pieces have been appended.
     pub(super) fn finish(&mut self, writer: &mut RdbWriter) -> Result<bool, String> {
         if let Some(keys) = self.keys.take() {
             let rest = self.buckets.drain(..).enumerate().map(Some).chain([None]);
@@ -84,7 +85,9 @@ impl Spool {
                 Ok(output?.map(|piece| writer.append(&piece)).is_none())
             }
             Err(TryRecvError::Empty) => Ok(false),
-            Err(TryRecvError::Disconnected) => Err("no thread reads the values on disk".into()),
+            Err(TryRecvError::Disconnected) => {
+                Err("the thread that reads values from disk is not running".into())
+            }
         }
     }
 
@@ -112,7 +115,7 @@ impl<'a> Key<'a> {
         out.extend_from_slice(self.name);
     }
 
-    /// Takes the first key off `bytes`.
+    /// Consumes one key from the front of `bytes`.
     fn read(bytes: &mut &'a [u8]) -> Option<Self> {
         fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
             bytes.split_off(..N)?.try_into().ok()
@@ -124,12 +127,13 @@ impl<'a> Key<'a> {
     }
 }
 
-/// The keys of all buckets. The last ones of each stay in memory, so few keys need no file.
+/// The spooled keys of all buckets. The final batch of each bucket stays in memory, so a small number of keys
+/// needs no file.
 #[derive(Default)]
 struct Spooled {
     file: Option<File>,
     len: u64,
-    /// The bucket, the place in the file and the checksum of each part.
+    /// The bucket, file range and checksum of each batch in the file.
     parts: Vec<(usize, Range<u64>, u64)>,
     last: Vec<(usize, Vec<u8>)>,
 }
@@ -172,7 +176,7 @@ struct Reader {
 
 impl Reader {
     fn run(&self, incoming: &Receiver<Input>) {
-        // If the snapshot was given up, nobody wants the outcome.
+        // If the snapshot was cancelled, the result is no longer needed.
         let _ = self.send(self.read_all(incoming).map(|()| None));
     }
 

@@ -1,7 +1,8 @@
-//! Streams in a snapshot: their blocks, the records about their entries, and the groups.
+//! The snapshot format of streams: blocks, metadata and consumer groups.
 //!
-//! They are written as in Redis 7.0. Older versions cannot read them, because they do not know the number of all
-//! entries ever added. Payloads in the dialect of Valkey also have the time at which each consumer last got an entry.
+//! Streams are written in the Redis 7.0 format. Older versions cannot read it, because they lack the count of
+//! entries ever added. Payloads in the Valkey dialect also include the time at which each consumer last
+//! received an entry.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -23,7 +24,7 @@ impl Piece {
         self.number(id.seq);
     }
 
-    /// Writes a whole stream, as a value of the type `kind`.
+    /// Writes a whole stream as RDB type `kind`.
     pub(super) fn stream(&mut self, stream: &Stream, kind: u8) {
         self.length(stream.nodes().len());
         stream.nodes().for_each(|(id, node)| self.stream_node(id, node));
@@ -71,7 +72,7 @@ impl Piece {
     }
 }
 
-/// The value for a number that is not known.
+/// Sentinel value for an unknown number.
 const UNKNOWN: u64 = u64::MAX;
 
 /// Reads a stream. Returns `None` if it is not valid.
@@ -86,7 +87,7 @@ pub(super) fn stream<R: BufRead>(
         source.string(text)?;
         let Ok(id) = text.as_slice().try_into().map(StreamId::from_bytes) else { return Ok(None) };
         source.string(text)?;
-        // A copy takes only as much memory as it needs.
+        // Copy the bytes, so that the block has no spare capacity.
         if !stream.load_node(id, text.as_slice().into()) {
             return Ok(None);
         }
@@ -116,7 +117,8 @@ pub(super) fn stream<R: BufRead>(
     Ok(Some(stream))
 }
 
-/// Skips what Redis remembers for `XADD ... IDMP`: two limits, the recent entries of each producer, and two counters.
+/// Skips the state that Redis keeps for `XADD ... IDMP`: two limits, each producer's recent entries, and two
+/// counters.
 fn skip_producers<R: BufRead>(source: &mut Source<R>, text: &mut Vec<u8>) -> Result<(), RdbError> {
     (0..2).try_for_each(|_| source.length().map(drop))?;
     for _ in 0..source.length()? {
@@ -148,7 +150,7 @@ fn group<R: BufRead>(source: &mut Source<R>, kind: u8, stream: &Stream) -> Resul
     for _ in 0..source.length()? {
         let name = source.short_string()?;
         let seen_at = u64::from_le_bytes(source.array()?);
-        // Older formats lack this time. The time at which the consumer was last seen takes its place.
+        // Older formats lack the active time, so fall back to the last-seen time.
         let active_at = if kind >= kind::STREAM_3 { u64::from_le_bytes(source.array()?) } else { seen_at };
         group.see(&name, active_at, active_at != UNKNOWN);
         group.see(&name, seen_at, false);
@@ -158,8 +160,8 @@ fn group<R: BufRead>(source: &mut Source<R>, kind: u8, stream: &Stream) -> Resul
             group.give(id, &name, delivered_at, deliveries);
         }
     }
-    // Entries that were given back (`XNACK`) have no consumer in Redis. Here one with an empty name holds them, so that
-    // they can be claimed at once, as there.
+    // In Redis, entries released with `XNACK` have no consumer. Assign them to a consumer with an empty name,
+    // so that they can still be claimed immediately.
     for _ in 0..if kind >= kind::STREAM_5 { source.length()? } else { 0 } {
         let id = StreamId::from_bytes(source.array()?);
         let Some((delivered_at, deliveries)) = pending.remove(&id) else { return Ok(None) };

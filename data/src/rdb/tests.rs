@@ -1,4 +1,4 @@
-//! Tests that files of Redis can be read, that our files can be read back, and that broken files are errors.
+//! Tests that Redis files can be read, that our files round-trip, and that corrupt files are rejected.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -142,7 +142,7 @@ fn what_is_written_is_read_back_and_nothing_beyond() {
     let keyspace = sample();
     let mut bytes = write(&keyspace, &aux);
     bytes.extend_from_slice(b"what follows");
-    // The buffer is small, so that values extend over many of them.
+    // Use a small buffer, so that values span many refills.
     let mut input = BufReader::with_capacity(17, bytes.as_slice());
     let loaded = load(&mut input, 16).unwrap();
     assert_eq!(loaded.aux, aux);
@@ -152,7 +152,7 @@ fn what_is_written_is_read_back_and_nothing_beyond() {
     assert_eq!(rest, "what follows");
 }
 
-/// A file of Redis, and one of ours with every type, an expiry and a second database.
+/// Returns a file written by Redis, and one of our own with every type, a TTL and a second database.
 fn files() -> [Vec<u8>; 2] {
     let mut small = Keyspace::new(2);
     small.insert_loaded(0, b"text".as_slice(), Value::string(b"value"), 4_102_444_800_123);
@@ -321,7 +321,7 @@ fn without_a_checksum_flipped_bits_do_not_panic() {
     }
 }
 
-/// A file of version 9 without a checksum, with one value under the key `k`.
+/// Builds a version 9 file with no checksum and a single value under the key `k`.
 fn one(kind: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = b"REDIS0009".to_vec();
     bytes.extend([kind, 1, b'k']);
@@ -337,13 +337,14 @@ fn string(bytes: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_damaged_compressed_string_is_named_by_its_offset_whatever_follows_it() {
-    // A copy from before the beginning, and so many keys that another thread finds it.
+    // A back-reference past the start of the string. With many keys after it, a worker thread finds the
+    // error.
     for count in [0, 20_000] {
         let others =
             (0..count).flat_map(|n| [vec![0], string(format!("key{n}").as_bytes()), string(b"v")].concat());
         let file = one(0, &[0xc3, 4, 4, 0, b'a', 0x20, 1].into_iter().chain(others).collect::<Vec<_>>());
         let expected = items(&file).unwrap_err().to_string();
-        assert!(expected.contains("does not unpack"), "{expected}");
+        assert!(expected.contains("cannot be decompressed"), "{expected}");
         for cut in [0, 3] {
             assert_eq!(load(&file[..file.len() - cut], 1).unwrap_err().to_string(), expected);
         }
@@ -413,17 +414,17 @@ fn errors_say_what_and_where() {
     for (bytes, text) in [
         (
             b"HELLO0009".to_vec(),
-            "RDB, at byte 9: it does not begin with REDIS or VALKEY and a version: this is no RDB file",
+            "RDB, at byte 9: not an RDB file: it does not begin with REDIS or VALKEY and a version",
         ),
         (
             b"REDIS0080".to_vec(),
-            "RDB, at byte 9: version 80 is not supported: those of Redis are 1 to 79, those of Valkey begin at 80",
+            "RDB, at byte 9: version 80 is not supported: Redis versions are 1 to 79, and Valkey versions begin at 80",
         ),
         (
             one(kind::STREAM_2, b"\0\x01\0\0\0\0\0\0\0\0"),
-            "RDB, at byte 21: the value of key \"k\" is corrupt: the parts of a stream do not fit",
+            "RDB, at byte 21: the value of key \"k\" is corrupt: the stream is inconsistent",
         ),
-        (one(6, b""), "RDB, at byte 12: key \"k\" has type 6 (a value of a module), which is not supported"),
+        (one(6, b""), "RDB, at byte 12: key \"k\" has type 6 (a module value), which is not supported"),
         (
             b"REDIS0020\x63\x01k".to_vec(),
             "RDB, at byte 12: key \"k\" has type 99 (unknown), which is not supported",
@@ -434,16 +435,16 @@ fn errors_say_what_and_where() {
         ),
         (
             b"REDIS0020\xf0".to_vec(),
-            "RDB, at byte 10: operation 240 is not supported: it was written by a newer server",
+            "RDB, at byte 10: opcode 240 is not supported: it was written by a newer server",
         ),
-        (b"VALKEY080\xf3".to_vec(), "RDB, at byte 10: an unfinished import of slots is not supported"),
+        (b"VALKEY080\xf3".to_vec(), "RDB, at byte 10: an unfinished slot import is not supported"),
         (
             one(kind::ZSET_2, b"\x01\x01a\0\0\0\0\0\0\xf8\x7f"),
-            "RDB, at byte 23: the value of key \"k\" is corrupt: a packed collection or a score does not read",
+            "RDB, at byte 23: the value of key \"k\" is corrupt: a packed collection or a score cannot be decoded",
         ),
         (
             b"REDIS0009\xfe\x10\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0".to_vec(),
-            "RDB, at byte 16: database 16 does not exist here: raise the directive databases",
+            "RDB, at byte 16: database 16 does not exist here: raise the databases directive",
         ),
     ] {
         assert_eq!(load(bytes.as_slice(), 16).unwrap_err().to_string(), text);
@@ -452,7 +453,7 @@ fn errors_say_what_and_where() {
 
 #[test]
 fn what_is_no_data_is_passed_over() {
-    // A library of functions, data of a module, sizes of a database and of a slot, and records of use in both units.
+    // A function library, module data, database and slot size hints, and both LRU and LFU metadata.
     let mut bytes = b"VALKEY080\xf5\x03lua\xf7\x01\x02\x05\x05\x03abc\x04\0\0\0\0\0\0\0\0\0".to_vec();
     bytes.extend(
         b"\xfe\x01\xfb\x02\x01\xf4\x05\x02\x01\xfd\x01\0\0\0\xf8\x42\x01\0\x01k\x01v\xf9\x07\0\x01l\x01w\xff",
@@ -489,7 +490,7 @@ fn redis_reads_what_we_write() {
         ("GET -32769", "-32769"),
         ("GET -0", "-0"),
         ("SELECT 3", "+OK"),
-        ("DBSIZE", ":1"), // the list has expired long ago
+        ("DBSIZE", ":1"), // the list expired long ago
         ("SELECT 15", "+OK"),
         ("SCARD set", ":20000"),
         ("HGET hash 19999", "v"),

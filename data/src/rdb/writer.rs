@@ -1,8 +1,8 @@
-//! Writes a snapshot piece by piece into a buffer, which the caller empties.
+//! Writes a snapshot incrementally into a buffer that the caller drains.
 //!
-//! Values are written in their plain, unpacked types. Every reader knows these, and writing them takes no longer than
-//! copying their bytes. Compression and the checksum take longer. A [`Finisher`](super::Finisher) adds them, and can do
-//! so on another thread.
+//! Values are written with their plain, unpacked RDB types, which every reader supports and which are as
+//! cheap to write as a copy. Compression and checksumming are slower, so they are left to a
+//! [`Finisher`](super::Finisher), which can run on another thread.
 
 use kv_crdt::Wire;
 
@@ -11,16 +11,16 @@ use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{Element, Stream};
 use crate::keyspace::{EntryRef, Keyspace, Tracking, Usage, ValueRef};
 
-/// A written part of a snapshot, for a [`Finisher`](super::Finisher).
+/// A piece of snapshot output, ready for a [`Finisher`](super::Finisher).
 #[derive(Debug, Default)]
 pub struct Piece {
     pub(super) bytes: Vec<u8>,
-    /// The offsets of strings that may be worth compressing. Each is the offset of the string's length.
+    /// Offsets of the length prefixes of strings that may be worth compressing.
     pub(super) strings: Vec<usize>,
 }
 
 impl Piece {
-    /// Bytes that the piece takes in memory.
+    /// Memory used by the piece, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len() + self.strings.len() * size_of::<usize>()
@@ -60,7 +60,7 @@ impl Piece {
         self.bytes.extend_from_slice(text);
     }
 
-    /// Writes libraries of functions.
+    /// Writes function libraries.
     pub(super) fn libraries(&mut self, texts: &[Text]) {
         for text in texts {
             if text.starts_with(super::SITE_RECORD) {
@@ -73,7 +73,7 @@ impl Piece {
         }
     }
 
-    /// Writes an element of a collection. The time of a field is left out; [`Layout::write`] adds it.
+    /// Writes a collection element. A field's expiry time is omitted; [`Layout::write`] adds it.
     pub fn element(&mut self, element: Element<'_>) {
         match element {
             Element::One(text) => self.string(text),
@@ -140,7 +140,7 @@ impl Piece {
     }
 }
 
-/// The type of a value in its plain form.
+/// Returns the plain RDB type for a value.
 pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
     match value {
         ValueRef::Str { .. } => kind::STRING,
@@ -153,20 +153,20 @@ pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
     }
 }
 
-/// A snapshot that is being written. The caller may empty it by [`RdbWriter::take`] at any time.
+/// A snapshot being written. The caller may drain its buffer with [`RdbWriter::take`] at any time.
 #[derive(Debug)]
 pub struct RdbWriter {
     pub(super) out: Piece,
     db: Option<usize>,
     tracking: Tracking,
     dialect: Dialect,
-    /// When the snapshot was begun, in Unix milliseconds.
+    /// The snapshot's start time in Unix milliseconds.
     now: u64,
 }
 
 impl RdbWriter {
-    /// Begins a snapshot with magic, version and auxiliary fields. `tracking` says what is recorded about the use of
-    /// keys.
+    /// Starts a snapshot by writing the magic string, version and auxiliary fields. `tracking` selects the
+    /// access metadata to write.
     #[must_use]
     pub fn begin(aux: &Aux, tracking: Tracking) -> Self {
         let now = aux.ctime.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(0).saturating_mul(1000);
@@ -185,8 +185,8 @@ impl RdbWriter {
         writer
     }
 
-    /// Begins a snapshot of this keyspace as it is now. If any of its fields expire, the snapshot has the keyspace's
-    /// dialect, and the first version with such fields.
+    /// Starts a snapshot of the keyspace's current state. If any hash has expiring fields, the snapshot uses
+    /// the first version that supports them in the keyspace's dialect.
     #[must_use]
     pub fn begin_for(aux: &Aux, keyspace: &Keyspace) -> Self {
         let mut writer = Self::begin(aux, keyspace.tracking())
@@ -200,7 +200,8 @@ impl RdbWriter {
         writer
     }
 
-    /// Gives a snapshot that has just begun this dialect, and the first version with fields that expire if it has any.
+    /// Sets the dialect of a newly started snapshot. If `has_expiring_fields`, also switches to the first
+    /// version that supports them.
     #[must_use]
     pub fn in_dialect(mut self, dialect: Dialect, has_expiring_fields: bool) -> Self {
         self.dialect = dialect;
@@ -210,12 +211,12 @@ impl RdbWriter {
         self
     }
 
-    /// Writes further libraries of functions.
+    /// Writes additional function libraries.
     pub fn libraries(&mut self, texts: &[Text]) {
         self.out.libraries(texts);
     }
 
-    /// How the elements of a value are to be written.
+    /// Returns the layout in which a value's elements must be written.
     #[must_use]
     pub fn layout(&self, value: ValueRef<'_>) -> Layout {
         Layout::of(value, self.dialect)
@@ -229,7 +230,7 @@ impl RdbWriter {
         }
     }
 
-    /// Writes one key. Keys of one database should follow each other, because each change of database takes some bytes.
+    /// Writes one key. Keys should be grouped by database, because each database switch costs a few bytes.
     pub fn entry(&mut self, db: usize, entry: &EntryRef<'_>) {
         self.head(db, entry);
         self.out.value(entry.value, self.layout(entry.value));
@@ -237,13 +238,13 @@ impl RdbWriter {
 
     /// Writes an entry without its value.
     fn head(&mut self, db: usize, entry: &EntryRef<'_>) {
-        debug_assert!(!entry.is_cold(), "a value on disk is read before it is written");
+        debug_assert!(!entry.is_cold(), "a cold value must be loaded before it is written");
         self.before_key(db, entry);
         self.out.bytes.push(kind_of(entry.value, self.layout(entry.value)));
         self.out.string(entry.key);
     }
 
-    /// Writes the database, the expiry and the use of an entry.
+    /// Writes an entry's database, expiry time and access metadata.
     pub(super) fn before_key(&mut self, db: usize, entry: &EntryRef<'_>) {
         if self.db != Some(db) {
             self.db = Some(db);
@@ -270,8 +271,9 @@ impl RdbWriter {
         }
     }
 
-    /// The head of a value that follows in parts: the elements of a collection, the blocks of a stream, or the bytes of
-    /// a long string. The caller must [append](RdbWriter::append) it before the parts.
+    /// Returns the header for a value whose contents are written incrementally: a collection's elements, a
+    /// stream's blocks or a long string's bytes. The caller must [append](RdbWriter::append) the header
+    /// before the contents.
     #[must_use]
     pub fn head_of(&self, db: usize, entry: &EntryRef<'_>) -> Self {
         let mut head = self.aside();
@@ -286,30 +288,30 @@ impl RdbWriter {
         head
     }
 
-    /// A writer for bytes that are [appended](RdbWriter::append) later.
+    /// Creates a side writer whose output is [appended](RdbWriter::append) later.
     #[must_use]
     pub fn aside(&self) -> Self {
         Self { out: Piece::default(), db: None, ..*self }
     }
 
-    /// Adds the bytes of a writer that was made by [`RdbWriter::aside`].
+    /// Appends the output of a writer created by [`RdbWriter::aside`].
     pub fn append(&mut self, aside: &Self) {
         self.out.append(&aside.out);
         self.db = aside.db.or(self.db);
     }
 
-    /// Adds elements of the collection whose head was written last.
+    /// Appends elements of the collection whose header was written last.
     pub fn elements(&mut self, piece: &Piece) {
         self.out.append(piece);
     }
 
-    /// Adds bytes of the string or the Bloom filter whose head was written last. They are not compressed.
+    /// Appends uncompressed bytes of the string or Bloom filter whose header was written last.
     pub fn text(&mut self, part: &[u8]) {
         self.out.bytes.extend_from_slice(part);
     }
 
-    /// Adds blocks of the stream whose head was written last. It begins after the block `done`, and stops after about
-    /// `budget` bytes. Returns the last block that was written, or `None` if the stream is complete.
+    /// Appends about `budget` bytes of blocks for the stream whose header was written last, starting after
+    /// block `done`. Returns the last block written, or `None` if the stream is complete.
     pub fn stream_part(
         &mut self,
         stream: &Stream,
@@ -327,12 +329,12 @@ impl RdbWriter {
         None
     }
 
-    /// Writes the end mark. The checksum follows it.
+    /// Writes the EOF marker, which precedes the checksum.
     pub fn finish(&mut self) {
         self.out.bytes.push(opcode::EOF);
     }
 
-    /// The number of bytes that wait to be taken.
+    /// The number of buffered bytes.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.out.bytes.len()
@@ -362,7 +364,7 @@ pub(super) fn push_length(out: &mut Vec<u8>, length: usize) {
     }
 }
 
-/// The number whose decimal form this string is, if the number takes less space than the string.
+/// Parses a decimal string as an integer, if it qualifies for the more compact integer encoding.
 fn small_integer(text: &[u8]) -> Option<i32> {
     if text.len() > 11 {
         return None;

@@ -22,7 +22,7 @@ pub fn content(keyspace: &Keyspace) -> BTreeMap<(usize, String), (String, u64)> 
     content
 }
 
-/// A value as a text.
+/// Formats a value as text.
 pub fn shown(value: &Value) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let sorted = |mut items: Vec<String>| {
@@ -46,7 +46,7 @@ pub fn shown(value: &Value) -> String {
     }
 }
 
-/// The entries of a stream, the records about deleted ones, and the groups. Times of consumers are left out.
+/// Formats a stream's entries, metadata and groups. Consumer timestamps are omitted.
 fn shown_stream(stream: &Stream) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all: Vec<_> = stream

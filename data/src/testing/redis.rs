@@ -1,5 +1,5 @@
-//! Runs a real Redis, so that tests can compare it with this program. Needs `redis-server` from the Debian package with
-//! this name.
+//! Runs a real Redis server for comparison tests. Requires `redis-server`, from the Debian package of the
+//! same name.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,15 +7,15 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A running server. It ends with the test.
+/// A running server, which is killed on drop.
 pub struct Redis {
     child: Child,
     stream: BufReader<TcpStream>,
 }
 
 impl Redis {
-    /// Starts a server with the files of a directory, and waits until it has loaded them. If the program is missing,
-    /// prints a note and returns `None`.
+    /// Starts a server in `dir` and waits until it has loaded its data. If the binary is missing, prints a
+    /// note and returns `None`.
     pub fn start(dir: &Path, args: &[&str]) -> Option<Self> {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let mut command = Command::new("redis-server");
@@ -34,13 +34,13 @@ impl Redis {
         };
         let mut redis = Self { child, stream };
         while redis.ask("PING") != "+PONG" {
-            assert!(Instant::now() < deadline, "it does not end loading");
+            assert!(Instant::now() < deadline, "Redis did not finish loading");
             std::thread::sleep(Duration::from_millis(20));
         }
         Some(redis)
     }
 
-    /// The reply to a command: its first line, or the text of a bulk string.
+    /// Sends a command. Returns the first line of the reply, or the contents of a bulk string.
     pub fn ask(&mut self, command: &str) -> String {
         self.stream.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
         let mut line = self.line();
@@ -56,8 +56,8 @@ impl Redis {
         line.trim_end().to_owned()
     }
 
-    /// Shuts the server down properly.
-    #[allow(dead_code, reason = "only tests of kv-node need it")]
+    /// Shuts the server down gracefully.
+    #[allow(dead_code, reason = "only used by kv-node's tests")]
     pub fn stop(mut self) {
         self.stream.get_mut().write_all(b"SHUTDOWN NOSAVE\r\n").unwrap();
         self.child.wait().unwrap();
