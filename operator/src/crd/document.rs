@@ -295,8 +295,8 @@ mod tests {
         let password = |name: &str| String::from_utf8(found[name]["password"].clone()).unwrap();
         assert_eq!((found.len(), password("login"), password("other")), (2, "open".into(), "open".into()));
         for (text, expected) in [
-            (String::new(), "there is nothing in it"),
-            ("---\n# only words\n".to_owned(), "there is nothing in it"),
+            (String::new(), "the manifest is empty"),
+            ("---\n# only words\n".to_owned(), "the manifest is empty"),
             (format!("{secret}---\n{encoded}"), "expected a KvCluster, found only: Secret, Secret"),
             (format!("{item}\n---\n{item}"), "expected one KvCluster, found a, a;"),
         ] {

@@ -295,8 +295,8 @@ mod tests {
                 "service: {external: {type: HostPort, hostTemplate: '{pod}.example.com', nodes: {}}}",
                 &[
                     "spec.service.external.firstPort: must be from 1024",
-                    "spec.service.external.nodes: must be absent",
-                    "spec.service.external.hostTemplate: must give a DNS name",
+                    "spec.service.external.nodes: must be unset",
+                    "spec.service.external.hostTemplate: must expand to a lower-case DNS name",
                     "spec.service.external.hostTemplate: must differ between nodes",
                 ],
             ),
@@ -305,7 +305,7 @@ mod tests {
                  loadBalancerIP: 192.0.2.1}}, bootstrap: {metadata: {annotations: {a: '{node}'}}, spec: {type: ClusterIP}}}}",
                 &[
                     "spec.service.external.nodes.metadata.annotations.a: has {host}, so hostTemplate must be set",
-                    "spec.service.external.bootstrap.metadata.annotations.a: must not name a node",
+                    "spec.service.external.bootstrap.metadata.annotations.a: must not use node placeholders",
                     "spec.service.external.nodes.spec.loadBalancerIP: cannot be the same",
                     "spec.service.external.bootstrap.spec.type: must be NodePort or LoadBalancer",
                 ],

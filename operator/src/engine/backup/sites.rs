@@ -125,10 +125,9 @@ fn receipt(Forced { site, time_ms, synced_ms, partial, .. }: &Forced) -> String 
 
 fn given_up(Discarded { time_ms, since_ms, bytes, .. }: Discarded) -> String {
     let since = since_ms.map(|since_ms| format!(" after {:.3}", moment(since_ms))).unwrap_or_default();
-    let bytes =
-        bytes.map(|bytes| format!(" (at most {bytes} bytes of its replication streams)")).unwrap_or_default();
+    let bytes = bytes.map(|bytes| format!(" (at most {bytes} bytes of its streams)")).unwrap_or_default();
     format!(
-        "this site accepted writes until {:.3}, and discards those{since} that the other site lacks{bytes}",
+        "this site took writes until {:.3}, and discards those{since} that the other lacks{bytes}",
         moment(time_ms)
     )
 }
@@ -302,7 +301,7 @@ mod tests {
         for (lag_ms, slots_to_copy, problem, reason, end) in [
             (Some(4999), 5, None, "InSync", "behind eu by less than 2 s; it lags behind ap by less than 5 s"),
             (Some(5000), 0, None, "SiteBehind", "behind ap by more than 5 s"),
-            (None, 0, None, "Connecting", "it waits for ap"),
+            (None, 0, None, "Connecting", "it is waiting for ap"),
             (None, 5, None, "Copying", "up to 1024 slots of ap left to merge"),
             (Some(45_000), 0, problem, "PeerUnreachable", "behind ap by more than 30 s"),
         ] {
@@ -320,7 +319,9 @@ mod tests {
         for (problem, reason) in [(None, "ForceWaits"), (problem, "PeerUnreachable")] {
             let verdict = judge(&SiteReport { problem, ..standby(0) }, &sites);
             assert_eq!(verdict.reason, reason);
-            assert!(verdict.message.ends_with("forceEpoch waits until eu has been away for 20 s"));
+            assert!(
+                verdict.message.ends_with("forceEpoch takes effect once eu has been unreachable for 20 s")
+            );
         }
     }
 
