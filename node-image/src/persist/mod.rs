@@ -28,7 +28,7 @@ pub use state::{NodeStateFile, PersistedState, StateError, random_node_id};
 pub(crate) fn warn_of_modules(aux: &rdb::Aux) {
     if aux.left_out > 0 {
         crate::warning!(
-            "Skipped the data of {} modules in the snapshot: they are not supported",
+            "The data of {} modules in the snapshot was left out: they are not supported",
             aux.left_out
         );
     }

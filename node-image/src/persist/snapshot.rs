@@ -33,7 +33,7 @@ const BLOCKS_PART: usize = 8 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Aborted {
     /// FLUSHALL, FLUSHDB, SWAPDB or a full resync from the upstream.
-    #[error("a database was flushed, swapped or replaced during the snapshot")]
+    #[error("a database was emptied, swapped or replaced during the snapshot")]
     Flushed,
     /// Another snapshot began, or the keyspace was replaced.
     #[error("the keyspace is no longer being observed: it was replaced, or another snapshot was started")]

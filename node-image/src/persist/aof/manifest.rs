@@ -55,7 +55,7 @@ impl Manifest {
     /// Fails if the checksum does not match or a line is invalid.
     pub fn parse(text: &[u8]) -> Result<Self, ManifestError> {
         let body = checksum::open(text).and_then(|body| std::str::from_utf8(body).ok());
-        let what = "checksum mismatch, or the manifest is not valid UTF-8";
+        let what = "the checksum does not match, or the manifest is not valid UTF-8";
         let body = body.ok_or(ManifestError { line: 1, what })?;
         let first = if body.len() < text.len() { 2 } else { 1 };
         let mut manifest = Self::default();
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for (text, error) in [
-            ("", "line 0: Found an empty AOF manifest: it names no base and no incr file"),
+            ("", "line 0: Found an empty AOF manifest: it lists no base or incr file"),
             (
                 "file a seq 1\n",
                 "line 1: Invalid AOF manifest file format: file, seq (a number above 0) or type is missing",
@@ -206,16 +206,16 @@ mod tests {
             ("file ../a seq 2 type i\n", "line 1: the file's name is a path"),
             ("file . seq 2 type i\n", "line 1: the file's name is a path"),
             ("file \"\" seq 2 type i\n", "line 1: the file has no name"),
-            ("file a seq 2 type x\n", "line 1: Unknown AOF file type: it is none of b, h and i"),
+            ("file a seq 2 type x\n", "line 1: Unknown AOF file type: expected b, h or i"),
             ("file a seq\n", "line 1: Invalid AOF manifest file format: a key has no value"),
-            ("file a seq 1 type i len x\n", "line 1: len is no number"),
+            ("file a seq 1 type i len x\n", "line 1: len is not a number"),
             (
                 "#kv-crc 00000000\nfile a seq 1 type i\n",
-                "line 1: the checksum is not that of the lines below, or they are no text",
+                "line 1: the checksum does not match, or the manifest is not valid UTF-8",
             ),
             (
                 "#kv-crc 0000\nfile a seq 1 type i\n",
-                "line 1: the checksum is not that of the lines below, or they are no text",
+                "line 1: the checksum does not match, or the manifest is not valid UTF-8",
             ),
         ] {
             assert_eq!(Manifest::parse(text.as_bytes()).unwrap_err().to_string(), error);

@@ -270,7 +270,7 @@ impl Server {
                 }
                 self.stats.partial_syncs += 1;
                 self.note_discarded(Some(0));
-                notice!("Partial resynchronisation with the upstream at offset {}", self.log.offset());
+                notice!("Partial resync with the upstream at offset {}", self.log.offset());
                 self.stream_from(stream, leftover);
             }
             Outcome::Loaded {
