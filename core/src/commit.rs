@@ -1,18 +1,19 @@
-//! The commit that a program was built from.
+//! The Git commit that a binary was built from.
 //!
-//! Only the `main` of a program is compiled with it, and passes it to [`set`]: a new commit compiles no library again.
+//! The commit is compiled only into each binary's `main`, which passes it to [`set`]. This avoids rebuilding
+//! the libraries for every commit.
 
 use std::fmt;
 use std::sync::OnceLock;
 
 use crate::VERSION;
 
-/// How many digits of a commit are shown: as many as Redis shows.
+/// Number of hash digits shown, as in Redis.
 const DIGITS: usize = 8;
 
 static OWN: OnceLock<Commit> = OnceLock::new();
 
-/// A commit of git. It is shown as `1a2b3c4d`, `1a2b3c4d-dirty` or `unknown`.
+/// A Git commit, displayed as `1a2b3c4d`, `1a2b3c4d-dirty` or `unknown`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
     digits: Option<&'static str>,
@@ -20,14 +21,16 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// Reads a hash, with `-dirty` after it if the sources differ from the commit. Any other text is an unknown commit.
+    /// Parses a hash with an optional `-dirty` suffix for uncommitted changes. Anything else yields an
+    /// unknown commit.
     fn parse(text: &'static str) -> Self {
         let hash = text.strip_suffix("-dirty").unwrap_or(text);
         let digits = hash.get(..DIGITS).filter(|_| hash.bytes().all(|byte| byte.is_ascii_hexdigit()));
         Self { digits, is_dirty: digits.is_some() && hash != text }
     }
 
-    /// As after `sha=` in `redis-server --version`: `1a2b3c4d:0`, with 1 if it is dirty, and zeros if it is unknown.
+    /// Formats the commit like the `sha=` field of `redis-server --version`: `1a2b3c4d:0`, or `:1` if dirty.
+    /// An unknown hash is all zeros.
     #[must_use]
     pub fn as_in_redis(self) -> String {
         format!("{}:{}", self.digits.unwrap_or("00000000"), u8::from(self.is_dirty))
@@ -40,7 +43,8 @@ impl fmt::Display for Commit {
     }
 }
 
-/// Sets the commit of this program to what `scripts/commit` printed when it was built. Only the first call counts.
+/// Sets this binary's commit from the build-time output of `scripts/commit`. Only the first call has an
+/// effect.
 pub fn set(text: Option<&'static str>) {
     OWN.get_or_init(|| text.map(Commit::parse).unwrap_or_default());
 }

@@ -1,47 +1,50 @@
-//! The control protocol: the commands that the operator and other nodes send to a node, and the node's report.
+//! The control protocol: the commands that the operator and other nodes send to a node, and the node's
+//! report.
 //!
-//! The commands are ordinary RESP commands on the data port, so that all but heartbeats reach the data thread. They belong to
-//! the container command `KV`, and only the user [`USER`] may run them. Structures are sent as JSON.
+//! These are ordinary RESP commands on the data port, so all of them except heartbeats reach the data thread.
+//! They are subcommands of `KV`, and only the user [`USER`] may run them. Structured values are sent as JSON.
 //!
 //! | command | effect |
 //! |---|---|
-//! | `KV REPORT` | none |
-//! | `KV REPORT run-id epoch clock` | The operator, as a witness, grants the master of this run and epoch a lease. It counts from this time of the master's clock |
-//! | `KV PING uid shard id epoch` | The node with this id asks. If it is the master of this epoch, the answer grants it a lease |
-//! | `KV HEARTBEAT [id epoch]` | Like `KV PING`, but another thread answers, see [`heartbeat`](crate::heartbeat) |
-//! | `KV PREPARE uid shard epoch [ENDED\|RENEWAL epoch]` | The node promises the epoch. Without `ENDED` or `RENEWAL` it refuses if it has heard the master within the lease (`STICKY`) |
-//! | `KV ACCEPT config` ([`ShardConfig`]) | The node accepts the config, and takes its role |
-//! | `KV PAUSE uid shard epoch milliseconds` | The master holds writes |
-//! | `KV CUTOVER uid shard epoch` | The master, which follows a source, finds out whether it has all data of the source, see [`Following`] |
-//! | `KV IMPORT uid shard epoch from slots` | The master imports these slots from the master of the shard `from`. Without slots, it gives up its present import |
-//! | `KV EXPORT uid shard to slots` | The master of the shard `to` asks for these slots |
-//! | `KV HOLD uid shard epoch to slots milliseconds` | The master holds writes to slots that it exports, once clients that watch their keys have finished or had their time |
-//! | `KV MAP map` ([`ClusterMap`](crate::shard::ClusterMap)) | The node keeps the map |
-//! | `KV LEARN map` | A new master tells the nodes of other shards that it leads, if no operator does. The map has only its shard |
-//! | `KV CONFIG directives` (object of name → value) | The node sets these directives. Directives that are no longer named get back the values that they had at the start |
-//! | `KV CONFIG SHARED table` | The node takes over what is newer in the table of directives that clients have set ([`SharedDirectives`](crate::directive::SharedDirectives)); the answer is its table |
-//! | `KV GROUPS uid order` | The node takes a step in a change of key groups; the answer is about them, see [`protocol`](crate::key_groups::protocol) |
-//! | `KV PERSIST uid` | The node puts all its data on its disk, and does so again when it ends; the answer is the offset that is there, or `null` until it is |
-//! | `KV PERSIST uid CANCEL` | The node takes that back, and removes a snapshot that nothing would renew |
-//! | `KV STREAM ...` | A program reads stream and snapshots without being a replica, see [`stream`](crate::backup::stream) |
-//! | `KV SITE ...` | The link to another site reads and changes the shard's record, see [`sites`](crate::sites) |
-//! | `KV DAMAGE` | none; the answer is a sentence on the files that the node has set aside at its start, or empty |
-//! | `KV PUBLISH channel message [LAST]` | The node delivers a message that was published at another one; there is no answer |
-//! | `KV COMBINED` | none; the answer lists the prefixes that clients have combined ([`Combination`](crate::key_groups::advice::Combination)) |
-//! | `KV USERS` | none; the answer is the node's table of users ([`Table`](crate::users::Table)) |
-//! | `KV USERS table` | The node takes over what is newer in the table, and lets these users in |
-//! | `KV USERS CHECK table` | none; the answer is an object: the names of users whose rules the node cannot apply → why |
+//! | `KV REPORT` | None |
+//! | `KV REPORT run-id epoch clock` | The operator, as a witness, grants a lease to the master with this run ID and epoch. The lease starts at `clock` on the master's clock |
+//! | `KV PING uid shard id epoch` | Sent by the node `id`. If it is the master of this epoch, the reply grants it a lease |
+//! | `KV HEARTBEAT [id epoch]` | Like `KV PING`, but handled by a separate thread; see [`heartbeat`](crate::heartbeat) |
+//! | `KV PREPARE uid shard epoch [ENDED\|RENEWAL epoch]` | The node promises the epoch. Without `ENDED` or `RENEWAL`, it rejects the request (`STICKY`) if it has heard from the master within the lease duration |
+//! | `KV ACCEPT config` ([`ShardConfig`]) | The node accepts the configuration and assumes its role |
+//! | `KV PAUSE uid shard epoch milliseconds` | The master pauses writes |
+//! | `KV CUTOVER uid shard epoch` | A master that replicates from an external source checks whether it has all of the source's data; see [`Following`] |
+//! | `KV IMPORT uid shard epoch from slots` | The master imports the slots from the master of shard `from`. With no slots, it cancels the current import |
+//! | `KV EXPORT uid shard to slots` | The master of shard `to` requests the slots |
+//! | `KV HOLD uid shard epoch to slots milliseconds` | The master pauses writes to the slots being exported, once clients that watch their keys have finished or timed out |
+//! | `KV MAP map` ([`ClusterMap`](crate::shard::ClusterMap)) | The node stores the map |
+//! | `KV LEARN map` | In the operator's absence, a new master announces itself to the nodes of other shards. The map contains only its own shard |
+//! | `KV CONFIG directives` (object of name → value) | The node sets the directives. Directives that are no longer listed revert to their startup values |
+//! | `KV CONFIG SHARED table` | The node merges newer entries from the table of client-set directives ([`SharedDirectives`](crate::directive::SharedDirectives)), and replies with its table |
+//! | `KV GROUPS uid order` | The node performs one step of a key group change, and replies with its key group state; see [`protocol`](crate::key_groups::protocol) |
+//! | `KV PERSIST uid` | The node saves all its data to disk, now and again on exit. Replies with the saved offset, or `null` until the save completes |
+//! | `KV PERSIST uid CANCEL` | Undoes `KV PERSIST`, and removes the snapshot if nothing would keep it up to date |
+//! | `KV STREAM ...` | Reads the stream and snapshots without being a replica; see [`stream`](crate::backup::stream) |
+//! | `KV SITE ...` | The cross-site replicator reads and updates the shard's site record; see [`sites`](crate::sites) |
+//! | `KV DAMAGE` | None. Replies with a description of the files that the node set aside at startup, or an empty string |
+//! | `KV PUBLISH channel message [LAST]` | The node delivers a message that was published on another node. There is no reply |
+//! | `KV COMBINED` | None. Replies with the key prefixes that clients have used together ([`Combination`](crate::key_groups::advice::Combination)) |
+//! | `KV USERS` | None. Replies with the node's user table ([`Table`](crate::users::Table)) |
+//! | `KV USERS table` | The node merges newer entries from the table and applies them |
+//! | `KV USERS CHECK table` | None. Replies with an object that maps each user whose rules cannot be applied to the reason |
 //!
-//! The node answers after the effect, and after it has written promises and configs to disk. The answer to `KV EXPORT` is
-//! `OK`, and then an endless stream of commands with the keys of the slots and their changes. All others without an answer
-//! in the table are answered by the node's report ([`NodeReport`] as JSON in a bulk string). `KV REPORT ... SINCE digest` gets a short answer if only
-//! numbers such as offsets have changed since the report with this digest, see [`Answer`](crate::pulse::Answer).
+//! The node replies after the command has taken effect and any promise or configuration is on disk.
+//! `KV EXPORT` replies with `OK`, followed by an endless stream of commands that carry the slots' keys and
+//! subsequent changes. Unless the table says otherwise, the other commands reply with the node's report
+//! ([`NodeReport`] as JSON in a bulk string). `KV REPORT ... SINCE digest` returns a short reply if only
+//! numbers such as offsets have changed since the report with that digest; see
+//! [`Answer`](crate::pulse::Answer).
 //!
-//! A node accepts one config for each epoch. The same config again does no harm; another one is refused like an older one.
-//! The planner relies on that, see [`Epoch::next_for`].
+//! A node accepts only one configuration per epoch. Resending the same one is harmless, but a different one
+//! is rejected as stale. The planner relies on this; see [`Epoch::next_for`].
 //!
-//! Refusals are errors whose first word is a code: `STALEEPOCH` (names the newer epoch), `WRONGCLUSTER` (names the node's
-//! own uid and shard), `NOPERM`, `ERR`.
+//! Rejections are errors that start with a code: `STALEEPOCH` (includes the newer epoch), `WRONGCLUSTER`
+//! (includes the node's own UID and shard), `NOPERM` or `ERR`.
 
 use std::time::Duration;
 
@@ -59,27 +62,28 @@ use crate::source::Following;
 /// The user that may run `KV` commands. It is not the default user, and may run no other commands but PING and AUTH.
 pub const USER: &str = "kv-operator";
 
-/// The user as which a replica authenticates to its parent. It has the control password, too.
+/// The user with which a replica authenticates to its upstream. It also uses the control password.
 pub const REPLICATION_USER: &str = "kv-replica";
 
-/// First word of the error by which a node refuses an epoch older than one that it promised.
+/// Error code for an epoch older than the one that the node has promised.
 pub const STALE_EPOCH: &str = "STALEEPOCH";
 
-/// First word of the error by which a node refuses to vote against a master that it hears.
+/// Error code for refusing to vote against a master that the node still hears from.
 pub const STICKY: &str = "STICKY";
 
-/// For how long a node may take to stop after it was asked to. Then it is killed, as Kubernetes does with pods.
+/// How long a node may take to stop before it is killed, like a pod's termination grace period.
 pub const STOP_GRACE: Duration = Duration::from_secs(30);
 
 /// Which nodes may give a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consent {
-    /// Only nodes that do not hear the master. The others refuse.
+    /// Only nodes that no longer hear from the master. The others reject the request.
     IfSilent,
-    /// All nodes: the master is known to have ended, or agrees to switch over.
+    /// All nodes, because the master is known to have exited or has agreed to a switchover.
     Ended,
-    /// All nodes: the master of the config with this epoch stays. Nodes with that config go on as before until they get the
-    /// next one. For other nodes the promise is like any other.
+    /// All nodes, because the master of the given epoch's configuration remains master. Nodes with that
+    /// configuration keep serving until they receive the next one. Other nodes treat this as an ordinary
+    /// promise.
     Renewal(Epoch),
 }
 
@@ -94,7 +98,7 @@ impl Consent {
         }
     }
 
-    /// The consent that the arguments of `KV PREPARE` ask for; `None` if they are invalid.
+    /// Parses the trailing arguments of `KV PREPARE`. Returns `None` if they are invalid.
     #[must_use]
     pub fn of_arguments(arguments: &[&str]) -> Option<Self> {
         match arguments {
@@ -107,7 +111,7 @@ impl Consent {
         }
     }
 
-    /// Whether a node with a config of this epoch goes on as before after its promise.
+    /// Whether a node whose configuration has this epoch keeps serving after its promise.
     #[must_use]
     pub fn renews(self, epoch: Epoch) -> bool {
         self == Self::Renewal(epoch)
@@ -117,18 +121,18 @@ impl Consent {
 const ENDED: &str = "ENDED";
 const RENEWAL: &str = "RENEWAL";
 
-/// First word of the error by which a node refuses a message for another cluster or shard.
+/// Error code for a message addressed to another cluster or shard.
 pub const WRONG_CLUSTER: &str = "WRONGCLUSTER";
 
-/// What a node reports of itself. The data thread makes the report, so it is one consistent view.
+/// A node's status report. It is built on the data thread, so it is a consistent view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeReport {
-    /// Its random id.
+    /// The node's random ID.
     pub id: NodeId,
-    /// Its name, from its start flags (`kv-node-name`).
+    /// The node's name (`kv-node-name`).
     pub name: String,
-    /// A random text that changes with every start of the process.
+    /// A random string that changes on every process start.
     pub run_id: String,
     /// The release that it runs.
     pub version: String,
@@ -138,16 +142,17 @@ pub struct NodeReport {
     pub shard: u16,
     /// The highest epoch that it promised or accepted.
     pub promised: Epoch,
-    /// Whether its last promise was for a config with the same master, so that it goes on until it gets this config.
+    /// Whether the last promise was for a configuration with the same master, in which case the node keeps
+    /// serving until that configuration arrives.
     #[serde(default)]
     pub renewing: bool,
-    /// The config that it accepted last; `None` if it never accepted one.
+    /// The last accepted shard configuration, if any.
     pub config: Option<ShardConfig>,
-    /// What the node does at present.
+    /// The node's current state.
     pub state: NodeState,
-    /// Its link to its parent; `None` unless it is a replica.
+    /// The replication link to the upstream. `None` unless the node is a replica.
     pub link: Option<Link>,
-    /// Id of the replication history that it holds, 40 hex digits.
+    /// The replication ID, 40 hex digits.
     pub replid: String,
     /// Bytes of the replication stream that it has written (master) or applied (replica).
     pub offset: u64,
@@ -157,27 +162,27 @@ pub struct NodeReport {
     pub write_epoch: Epoch,
     /// Number of keys in all databases.
     pub keys: u64,
-    /// Replicas that it feeds directly.
+    /// Replicas that replicate directly from this node.
     pub replicas: Vec<FedReplica>,
-    /// Whether client writes are held for a switchover.
+    /// Whether client writes are paused for a switchover.
     pub paused: bool,
-    /// Whether a user has paused its clients (`CLIENT PAUSE`), for more than 5 seconds by now.
+    /// Whether a user's `CLIENT PAUSE` has been in effect for more than 5 seconds.
     #[serde(default)]
     pub clients_paused: bool,
-    /// Whether it was told to stop (SIGTERM), and waits for another master if it is one.
+    /// Whether the node is shutting down (SIGTERM). A master first waits for a successor.
     pub leaving: bool,
-    /// Whether it is a replica that was asked a moment ago to take over from its master (`CLUSTER FAILOVER`).
+    /// Whether this replica was recently asked to take over from its master (`CLUSTER FAILOVER`).
     #[serde(default)]
     pub asked_to_lead: bool,
-    /// Whether it is a master that was asked a moment ago to switch over to a replica (`SENTINEL FAILOVER`).
+    /// Whether this master was recently asked to switch over to a replica (`SENTINEL FAILOVER`).
     #[serde(default)]
     pub asked_to_yield: bool,
     /// Digest of the cluster map that it holds, see [`digest`].
     pub map_digest: String,
     /// Digest of the directives that the operator sent it, see [`digest`].
     pub config_digest: String,
-    /// Digest of its table of users ([`Table::digest`](crate::users::Table::digest)); `None` if it is of a release that keeps
-    /// none.
+    /// Digest of the user table ([`Table::digest`](crate::users::Table::digest)). `None` for releases that
+    /// have no user table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users_digest: Option<String>,
     /// Full resynchronisations as a replica since it started.
@@ -186,80 +191,85 @@ pub struct NodeReport {
     pub partial_syncs: u64,
     /// Milliseconds since the process started.
     pub uptime_ms: u64,
-    /// Why it cannot write to its disk, for example because the disk is full; `None` if it can. Meanwhile it refuses writes
+    /// The current disk write error, such as a full disk. While this is set, the node rejects writes
     /// (MISCONF).
     #[serde(default)]
     pub disk_error: Option<String>,
-    /// Its port of the Sentinel protocol; 0 for none.
+    /// The Sentinel port, or 0 if disabled.
     #[serde(default)]
     pub sentinel_port: u16,
-    /// Its clock at the time of this report, in milliseconds. The clock goes on while the machine is suspended.
+    /// The node's clock at the time of the report, in milliseconds. It keeps running while the host is
+    /// suspended.
     ///
-    /// The operator sends this value back (`KV REPORT`) to grant a lease that counts from this time.
+    /// The operator echoes this value in `KV REPORT` to grant a lease that starts at this time.
     #[serde(default)]
     pub clock_ms: u64,
-    /// Whether a lease binds it: it hears the master of its config, or is that master and has its lease. It then votes for
-    /// another master only if the old one is known to have ended.
+    /// Whether the node is bound by a lease: it hears from its configured master, or is that master and holds
+    /// the lease. A bound node votes for another master only if the old one is known to have exited.
     #[serde(default)]
     pub bound: bool,
-    /// Whether it is a master whose lease is over, so that it refuses writes.
+    /// Whether this is a master that rejects writes because its lease has expired.
     #[serde(default)]
     pub isolated: bool,
-    /// Its opinions of the other nodes of its shard.
+    /// The node's view of the other nodes in its shard.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Opinion>,
-    /// How safe the acknowledged writes of a master are; `None` unless replies wait for other nodes.
+    /// Durability of a master's acknowledged writes. `None` unless replies wait for other nodes.
     #[serde(default)]
     pub durability: Option<Durability>,
-    /// The link of a master to its source; `None` if the node follows none.
+    /// A master's link to its external source, if any.
     #[serde(default)]
     pub source: Option<Following>,
-    /// The data that it discarded when it began to follow its present master; `None` until then.
+    /// The data that the node discarded when it started replicating from its current master. `None` before
+    /// then.
     #[serde(default)]
     pub discarded: Option<Discarded>,
-    /// The slots that it sends to the master of another shard.
+    /// The outgoing slot migration, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<ExportReport>,
-    /// The slots that it gets from the master of another shard.
+    /// The incoming slot migration, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<ImportReport>,
-    /// How much memory its data needs, and how many commands it runs.
+    /// Memory usage and command rate.
     #[serde(default)]
     pub usage: Usage,
-    /// Bytes of each of its slots, including those that it gave away and still has. `None` unless it is a master, and for a
-    /// moment after slots have moved.
+    /// Size of each slot in bytes, including migrated slots whose keys are not yet deleted. `None` unless the
+    /// node is a master, and briefly after a slot migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loads: Option<SlotLoads>,
-    /// Commands per minute for each of its slots; `None` unless it is a master that has counted for a while.
+    /// Commands per minute for each slot. `None` unless the node is a master that has been measuring for long
+    /// enough.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commands: Option<SlotLoads>,
-    /// What its clients do that a cluster of several shards would refuse; `None` if they do nothing of that kind, or if it
-    /// is no master.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub single_server: Option<SingleServerUse>,
-    /// The slots that it last gave to another shard as a master, since the process started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved: Option<Moved>,
-    /// When it first took writes in its present time as master, in milliseconds since 1970; `None` if it has not, or is no
+    /// Client behaviour that a multi-shard cluster would reject. `None` if there is none or the node is not a
     /// master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub single_server: Option<SingleServerUse>,
+    /// The last outgoing slot migration that this process completed as a master.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved: Option<Moved>,
+    /// When the node first accepted writes in its current term as master, as Unix time in milliseconds.
+    /// `None` if it has not done so or is not a master.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serving_since_ms: Option<u64>,
-    /// The last change of master that it proposed because no operator did; `None` if there was none since it started.
+    /// The last election that the node proposed in the operator's absence, if there has been one since
+    /// startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub election: Option<Box<Election>>,
-    /// Its TLS; `None` if it was started without `kv-tls-file`.
+    /// TLS status. `None` if the node was started without `kv-tls-file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsReport>,
 }
 
 impl NodeReport {
-    /// The report of a node without config and data. Tests and simulated nodes set the fields that matter to them.
+    /// The report of a node with no configuration and no data. Tests and simulated nodes override the fields
+    /// that they need.
     #[must_use]
     pub fn blank(id: NodeId, name: String, uid: ClusterUid, shard: u16) -> Self {
         Self { id, name, uid, shard, ..Self::default() }
     }
 
-    /// Whether the node takes writes.
+    /// Whether the node accepts writes.
     #[must_use]
     pub fn takes_writes(&self) -> bool {
         let durable = self.durability.is_none_or(|durability| durability.settled || durability.degraded);
@@ -268,26 +278,27 @@ impl NodeReport {
     }
 }
 
-/// The TLS of a node that an operator looks after.
+/// The TLS status of a managed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TlsReport {
-    /// Digest of the text of `kv-tls-file` that it uses, see [`digest`].
+    /// Digest of the `kv-tls-file` contents in use; see [`digest`].
     pub digest: String,
     /// Whether it accepts only TLS.
     pub refuses_plaintext: bool,
-    /// Why it has not taken up the changed file; `None` if it uses the present one.
+    /// Why the updated file could not be loaded. `None` if the current file is in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// How much memory a node's data needs, and how many commands the node runs.
+/// A node's memory usage and command rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Usage {
     /// Bytes of keys and values.
     pub data_bytes: u64,
-    /// Bytes of slots that other shards serve: the keys are still coming in, or about to be deleted.
+    /// Bytes in slots that other shards serve. These keys are still being imported or are about to be
+    /// deleted.
     pub foreign_bytes: u64,
     /// Bytes that count against `maxmemory`.
     pub used_bytes: u64,
@@ -295,18 +306,18 @@ pub struct Usage {
     pub max_bytes: u64,
     /// Whether the node evicts keys that do not expire when memory is full (`maxmemory-policy allkeys-...`).
     pub evicts: bool,
-    /// Commands per second, measured a moment ago.
+    /// Recent command rate.
     pub commands_per_second: u64,
 }
 
-/// What clients do with the only shard of a cluster that they could not do with several shards.
+/// Client behaviour that works only while the cluster has a single shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SingleServerUse {
-    /// Milliseconds since a client last used keys of several slots together; `None` if none has since the process started.
+    /// Milliseconds since the last cross-slot request. `None` if there has been none since startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub across_slots_ms: Option<u64>,
-    /// The first database other than 0 that has keys. Only nodes of a release that cannot move such keys report it.
+    /// The first non-empty database other than 0. Reported only by releases that cannot migrate such keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<u32>,
 }
@@ -327,18 +338,18 @@ pub struct Discarded {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExportReport {
-    /// Index of the shard that gets the slots.
+    /// Index of the target shard.
     pub to: u16,
     /// The slots.
     pub slots: SlotSet,
     /// Whether all keys were sent, so that only changes follow.
     pub following: bool,
-    /// The id of the present hold, while writes to the slots are held. All earlier writes are on their way. While the hold
-    /// waits for clients that watch keys, the stream has no mark with this id yet.
+    /// The ID of the current write pause ("hold") on the slots, if any. All earlier writes are in transit.
+    /// The stream has no marker with this ID while the pause is still waiting for clients that watch keys.
     pub held: Option<String>,
     /// Number of keys that were sent.
     pub keys: u64,
-    /// Bytes that wait to be sent.
+    /// Bytes waiting to be sent.
     pub pending_bytes: u64,
     /// How much of the data was sent.
     #[serde(default)]
@@ -349,63 +360,64 @@ pub struct ExportReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImportReport {
-    /// Index of the shard that has the slots.
+    /// Index of the source shard.
     pub from: u16,
-    /// The master of that shard, which sends them.
+    /// The source shard's master.
     pub source: NodeId,
     /// The slots.
     pub slots: SlotSet,
-    /// The last hold before which all writes have arrived.
+    /// The latest write pause for which all preceding writes have arrived.
     pub complete: Option<Completion>,
-    /// Why the import has stopped; `None` if it goes on.
+    /// Why the import failed. `None` while it is running.
     pub error: Option<String>,
 }
 
-/// Says that all writes from before a hold have arrived.
+/// Confirms that all writes made before the source's write pause have arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Completion {
-    /// The id of the hold.
+    /// The ID of the write pause.
     pub id: String,
     /// Offset of the importing shard's stream at that time. A node that has the stream up to here has all of these writes.
     pub offset: u64,
 }
 
-/// How safe the writes are that a master acknowledges.
+/// The durability of a master's acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Durability {
-    /// The offset up to which as many nodes have the stream as the config asks for.
+    /// The offset reached by as many nodes as the configuration requires.
     pub durable: u64,
-    /// Whether these nodes have all writes from before the present config was accepted.
+    /// Whether enough nodes have all writes made before the current configuration was accepted.
     pub settled: bool,
-    /// SemiSync only: whether replies leave without waiting, because the replicas lag too far behind.
+    /// SemiSync only: whether replies are sent without waiting because the replicas lag too far behind.
     pub degraded: bool,
 }
 
-/// What a node does at present.
+/// A node's current state in its shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// It has no config yet. It serves nothing, and waits for its first one.
+    /// Waiting for its first configuration. Serves no requests.
     #[default]
     Blank,
-    /// It was the master when it stopped. It serves nothing until a newer config gives it a role.
+    /// A restarted master. Serves no requests until a newer configuration assigns it a role.
     Joining,
-    /// It is the master, and serves reads and writes.
+    /// The master. Serves reads and writes.
     Master,
-    /// It promised a newer epoch than that of its config. It refuses writes until it gets the config of that epoch.
+    /// Has promised an epoch newer than its configuration. Rejects writes until it receives that epoch's
+    /// configuration.
     Fenced,
-    /// It is a replica, and follows its parent.
+    /// Replicating from its upstream.
     Replica,
 }
 
 /// How trustworthy a node's data is in an election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DataState {
-    /// The node has had no data since its volume was made.
+    /// The node has had no data since its volume was created.
     #[default]
     Empty,
-    /// A full synchronisation is under way. The data is older, or incomplete.
+    /// A full resync is in progress. The data is stale or incomplete.
     Syncing,
     /// The data was loaded from disk after a restart. The last acknowledged writes may be missing.
     Restored,
@@ -413,34 +425,34 @@ pub enum DataState {
     Live,
 }
 
-/// A replica's link to its parent.
+/// A replica's link to its upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Link {
-    /// The node that feeds it; `None` if it knows only an address.
+    /// The upstream node. `None` if only its address is known.
     pub parent: Option<NodeId>,
     /// The state of the link.
     pub state: LinkState,
-    /// Milliseconds since the parent was last heard.
+    /// Milliseconds since the last contact with the upstream.
     pub silent_ms: u64,
 }
 
-/// State of a replica's link to its parent.
+/// The state of a replication link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkState {
     /// No connection yet, or the handshake is under way.
     Connecting,
-    /// A full synchronisation is under way.
+    /// A full resync is in progress.
     Syncing,
-    /// The stream flows.
+    /// The replica is receiving the replication stream.
     Streaming,
 }
 
-/// A replica, as the node that feeds it sees it.
+/// A replica as seen by its upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FedReplica {
-    /// Its id; `None` for a replica of another kind, such as a Redis.
+    /// The node ID. `None` for an external replica, such as a Redis server.
     pub id: Option<NodeId>,
     /// The last offset that it acknowledged.
     pub offset: u64,
@@ -450,8 +462,8 @@ pub struct FedReplica {
     pub online: bool,
 }
 
-/// Digest of a text by FNV-1a, 64 bits, as 16 hex digits. It tells versions of a text apart, and gives no protection
-/// against forgery.
+/// Returns the 64-bit FNV-1a hash as 16 hex digits. Suitable for detecting changes, but not cryptographically
+/// secure.
 #[must_use]
 pub fn digest(text: &[u8]) -> String {
     let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, &byte| {

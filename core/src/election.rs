@@ -1,15 +1,16 @@
-//! The record of an election that a node held because no operator did, see [`NodeReport::election`].
+//! The record of an election that a node ran in the operator's absence; see [`NodeReport::election`].
 
 use serde::{Deserialize, Serialize};
 
 use crate::control::{DataState, NodeReport};
 use crate::id::Epoch;
 
-/// A change of master that a node proposed. All times are by the clock of that node, in milliseconds since 1970.
+/// A failover or switchover proposed by a node. All times are Unix times in milliseconds, by that node's
+/// clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Election {
-    /// Epoch under which the new master leads.
+    /// The new master's epoch.
     pub epoch: Epoch,
     /// Epoch of the config before the election.
     pub epoch_before: Epoch,
@@ -19,17 +20,18 @@ pub struct Election {
     pub by: String,
     /// Why the master was replaced.
     pub cause: Cause,
-    /// When the old master last served, as far as is known; if it never did, when the proposing node started.
+    /// When the old master was last known to be serving. If it never was, the start time of the proposing
+    /// node.
     pub served_ms: u64,
     /// When the node noticed that the master must change.
     pub detected_ms: u64,
     /// When enough nodes had promised.
     pub promised_ms: u64,
-    /// When the new master had accepted the config; `None` if it has not said so.
+    /// When the new master accepted the configuration. `None` if it has not confirmed.
     pub accepted_ms: Option<u64>,
-    /// Whether the shard was founded again, because no node had any data.
+    /// Whether the shard was bootstrapped again because no node had any data.
     pub anew: bool,
-    /// The nodes that could have led.
+    /// The candidates for master.
     pub candidates: Vec<Candidate>,
 }
 
@@ -39,19 +41,19 @@ pub struct Election {
 pub struct Cause {
     /// Whether it was a switchover; `None` if that is not known.
     pub planned: Option<bool>,
-    /// The reason in one word, such as MasterExited.
+    /// Machine-readable reason, such as MasterExited.
     pub code: String,
-    /// The reason in a sentence.
+    /// Human-readable reason.
     pub message: String,
 }
 
-/// A node that could have led.
+/// A candidate for master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Candidate {
     /// Its name.
     pub name: String,
-    /// Bytes of the replication stream that it had.
+    /// Its replication offset.
     pub offset: u64,
     /// The epoch of the last barrier in its data.
     pub write_epoch: Epoch,
@@ -62,7 +64,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// The candidate that a node was in the election of this epoch, by its report.
+    /// Builds a candidate for the election of `epoch` from a node's report.
     #[must_use]
     pub fn of(report: &NodeReport, epoch: Epoch) -> Self {
         Self {

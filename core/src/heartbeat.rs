@@ -1,10 +1,11 @@
-//! Heartbeats: how a node shows that it works while its data thread cannot answer.
+//! Heartbeats, which show that a node is alive while its data thread is too busy to reply.
 //!
-//! A connection on which `KV HEARTBEAT` was sent leaves the data thread, and takes no other command from then on. Its own
-//! thread answers each `KV HEARTBEAT [id epoch]` with a [`Heartbeat`] as JSON. With the arguments a node says that it is alive
-//! itself; as with `KV PING`, the master of this epoch gets a lease by the answer. The first answer on a connection grants none.
+//! After `KV HEARTBEAT`, a connection moves from the data thread to a dedicated thread and accepts no other
+//! commands. That thread replies to each `KV HEARTBEAT [id epoch]` with a [`Heartbeat`] as JSON. By passing
+//! the arguments, the sender states that it is alive too. As with `KV PING`, the reply grants a lease if the
+//! sender is the master of that epoch. The first reply on a connection never grants one.
 //!
-//! Nodes of older releases refuse the command. They count as silent while they are busy.
+//! Older releases reject the command, so their nodes appear unresponsive while busy.
 
 use std::fmt;
 
@@ -12,23 +13,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, NodeId};
 
-/// The directive that has `spec.failover.busyAfter`, in milliseconds.
+/// The directive that carries `spec.failover.busyAfter`, in milliseconds.
 pub const BUSY_AFTER: &str = "kv-busy-after";
 
-/// The answer to `KV HEARTBEAT`.
+/// The reply to `KV HEARTBEAT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Heartbeat {
-    /// The node that answers.
+    /// The replying node.
     pub id: NodeId,
-    /// Whether its data thread is idle, or has been computing for less than `busyAfter`. If not, the node counts as silent.
+    /// Whether the data thread is idle or has been busy for less than `busyAfter`. If false, the node is
+    /// considered unresponsive.
     pub alive: bool,
-    /// Whether the node that asked has got a lease.
+    /// Whether the sender was granted a lease.
     pub granted: bool,
     /// The epoch and the master of its config; `None` if it has none.
     pub config: Option<(Epoch, NodeId)>,
-    /// What its data thread has been computing for a while.
+    /// What the data thread is doing, if it has been busy for a while.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busy: Option<Busy>,
 }
@@ -38,9 +40,9 @@ pub struct Heartbeat {
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Busy {
-    /// For how many milliseconds the thread has not answered.
+    /// How long the thread has been busy, in milliseconds.
     pub for_ms: u64,
-    /// The name of the command that runs; `None` between commands, and for those that take constant time.
+    /// The name of the running command. `None` between commands and for constant-time commands.
     pub command: Option<String>,
     /// The id and the address of the command's client; `None` if the command comes from the replication stream.
     pub client: Option<(u64, String)>,
@@ -49,9 +51,9 @@ pub struct Busy {
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.command, &self.client) {
-            (Some(command), Some((id, address))) => write!(f, "{command} of client {id} at {address}"),
+            (Some(command), Some((id, address))) => write!(f, "{command} from client {id} at {address}"),
             (Some(command), None) => write!(f, "{command} from the replication stream"),
-            (None, _) => f.write_str("many requests, or work of its own"),
+            (None, _) => f.write_str("many requests or internal work"),
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Names of hosts, as nodes send them to each other and to clients.
+//! Host names, as announced to other nodes and to clients.
 
 use std::net::IpAddr;
 
-/// The longest name of a host.
+/// Maximum host name length.
 const LONGEST: usize = 253;
 
-/// Whether a text is an IP address or a host name. With other characters, the end of the name would not be clear in a line
+/// Whether `text` is an IP address or a host name. Other characters would make the name ambiguous in a line
 /// of text.
 #[must_use]
 pub fn is_host(text: &str) -> bool {
@@ -14,7 +14,7 @@ pub fn is_host(text: &str) -> bool {
     is_name || text.parse::<IpAddr>().is_ok()
 }
 
-/// A host and a port in one word. An IPv6 address gets brackets.
+/// Formats `host:port`, with brackets around an IPv6 address.
 #[must_use]
 pub fn with_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }

@@ -25,8 +25,8 @@ impl NodeId {
 }
 
 impl NodeId {
-    /// Calls `with` with the 40 hex digits. This is written for speed: reports and maps are full of ids, and the planner
-    /// digests a map in each pass.
+    /// Passes the 40 hex digits to `with`. Optimized because reports and maps contain many IDs, and the
+    /// planner hashes a map in every pass.
     fn with_digits<T>(&self, with: impl FnOnce(&str) -> T) -> T {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let digit = |nibble: u8| DIGITS.get(usize::from(nibble)).copied().unwrap_or(b'0');
@@ -56,9 +56,9 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A text that is not 40 hex digits.
+/// The string is not 40 hex digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a node id is 40 hex digits, not {0:?}")]
+#[error("a node ID must be 40 hex digits; got {0:?}")]
 pub struct InvalidNodeId(pub String);
 
 impl FromStr for NodeId {
@@ -86,20 +86,22 @@ impl TryFrom<String> for NodeId {
     }
 }
 
-/// The number of ordinals that share the epochs: a power of two above the 9 nodes that a shard may have.
+/// Epochs are assigned round-robin to this many ordinals. It is a power of two above the maximum of 9 nodes
+/// per shard.
 const ORDINALS: u64 = 16;
 
-/// A number that only grows, and that orders all decisions about a shard. 0 means that nothing was decided yet.
+/// A monotonically increasing number that orders all decisions about a shard. 0 means that nothing has been
+/// decided yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// The first epoch after this one under which the node with this ordinal may lead.
+    /// The next epoch in which the node with this ordinal may be master.
     ///
-    /// Each epoch belongs to one ordinal, and a node accepts one config for each epoch. So an epoch has at most one master,
-    /// whatever proposers know of each other. A master may fall silent after it alone has accepted a change; the election
-    /// of its successor then has another epoch.
+    /// Each epoch belongs to one ordinal, and a node accepts only one configuration per epoch. An epoch
+    /// therefore has at most one master, even if proposers are unaware of each other. If a master becomes
+    /// unresponsive when only it has accepted a change, its successor is still elected in a different epoch.
     #[must_use]
     pub const fn next_for(self, ordinal: u16) -> Self {
         let ordinal = ordinal as u64 % ORDINALS;
@@ -107,13 +109,13 @@ impl Epoch {
         Self(self.0.saturating_add(ahead + 1))
     }
 
-    /// The next epoch under which the same node may lead.
+    /// The next epoch in which the same node may be master.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(ORDINALS))
     }
 
-    /// Whether the node with this ordinal may lead under this epoch.
+    /// Whether the node with this ordinal may be master in this epoch.
     #[must_use]
     pub const fn is_for(self, ordinal: u16) -> bool {
         self.0 > 0 && (self.0 - 1) % ORDINALS == ordinal as u64 % ORDINALS
@@ -126,8 +128,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The cluster that a node belongs to: the UID of the KvCluster, or a random text for local clusters. Every handshake names
-/// it, so that nodes of different clusters never join, whatever their addresses.
+/// Identifies a node's cluster: the UID of the KvCluster, or a random string for a local cluster. Every
+/// handshake includes it, so nodes of different clusters never join each other, whatever their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterUid(pub String);

@@ -1,9 +1,9 @@
-//! For how long a master may acknowledge writes without hearing from the other nodes.
+//! Leases, which limit how long a master may acknowledge writes without hearing from the other nodes.
 //!
-//! A master asks the other voters again and again. A voter that answers grants the master a lease: for this time it votes
-//! for no other master. The master counts the lease from its question, so that it never ends later than the voter thinks.
-//! Without leases from a majority, the master acknowledges nothing, as another master may have been elected. (C. Gray, D.
-//! Cheriton: Leases, SOSP 1989.)
+//! A master pings the other voters periodically. By replying, a voter grants a lease, during which it will
+//! not vote for another master. The master measures the lease from when it sent the ping, so it never expires
+//! later for the master than for the voter. Without leases from a majority, the master acknowledges nothing,
+//! because another master may have been elected. (C. Gray, D. Cheriton: Leases, SOSP 1989.)
 
 use serde::{Deserialize, Serialize};
 
@@ -11,17 +11,17 @@ use crate::id::NodeId;
 use crate::quorum::Electorate;
 use crate::shard::ShardConfig;
 
-/// When a silent master is replaced, and what a master does that is cut off (`spec.failover`).
+/// When an unresponsive master is replaced, and how a partitioned master behaves (`spec.failover`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Failover {
-    /// For how long a master must be silent until it counts as down, in milliseconds.
+    /// How long a master must be unresponsive to be considered down, in milliseconds.
     pub down_after_ms: u64,
-    /// For how long an answer binds its voter, in milliseconds. This must be less than `down_after_ms`.
+    /// Lease duration in milliseconds. Must be less than `down_after_ms`.
     pub lease_ms: u64,
-    /// What a master does when its lease has ended.
+    /// What a master does when its lease expires.
     pub on_isolation: OnIsolation,
-    /// How often the nodes of a shard ask each other, in milliseconds. They ask more often if the lease is short.
+    /// Interval between pings within a shard, in milliseconds. Reduced automatically if the lease is short.
     #[serde(default = "default_ping_interval_ms")]
     pub ping_interval_ms: u64,
 }
@@ -31,8 +31,8 @@ const fn default_ping_interval_ms() -> u64 {
 }
 
 impl Failover {
-    /// How often a node asks each of the others, in milliseconds: at least four times during a lease, so that one lost
-    /// answer does not end it.
+    /// The effective ping interval in milliseconds. There are at least four pings per lease, so that one lost
+    /// reply does not let it expire.
     #[must_use]
     pub fn ask_every_ms(&self) -> u64 {
         self.ping_interval_ms.min(self.lease_ms / 4).max(1)
@@ -53,17 +53,18 @@ impl Default for Failover {
 /// What a master does when it cannot reach a majority of the voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OnIsolation {
-    /// It refuses writes, because another master may have been elected.
+    /// Reject writes, because another master may have been elected.
     #[default]
     RefuseWrites,
-    /// It goes on. If another master was elected, the writes that this one acknowledges are lost.
+    /// Keep accepting writes. They are lost if another master has been elected.
     KeepWriting,
 }
 
-/// Until when the master `me` of `config` may acknowledge writes, in milliseconds of its own clock; `u64::MAX` if it needs
-/// no lease.
+/// Returns when the lease of the master `me` expires, in milliseconds on its own clock, or `u64::MAX` if it
+/// needs no lease.
 ///
-/// `granted` returns when the master asked a voter that has answered since. `witness` is the same time for the operator.
+/// `granted` returns the send time of the last ping that a voter answered. `witness` is the equivalent time
+/// for the operator.
 #[must_use]
 pub fn until(
     config: &ShardConfig,
@@ -79,7 +80,8 @@ pub fn until(
     if since == 0 { 0 } else { since.saturating_add(config.failover.lease_ms) }
 }
 
-/// When the master asked the majority that answered last, by the oldest of these questions; 0 if no majority has answered.
+/// The latest time such that a majority has answered pings sent at or after it. 0 if no majority has
+/// answered.
 fn since(voters: &Electorate, asked: impl Fn(NodeId) -> Option<u64>, witness: Option<u64>) -> u64 {
     let alone = voters.reached(voters.majority(false), &asked);
     let even = voters.voters.len().is_multiple_of(2);
@@ -117,7 +119,7 @@ mod tests {
         }
     }
 
-    /// `answers` are the times of the questions that the nodes 1, 2, 3 ... answered.
+    /// `answers` holds the send times of the pings answered by nodes 1, 2, 3 and so on.
     fn lease(nodes: u8, answers: &[Option<u64>], witness: Option<u64>) -> u64 {
         let granted = |node: NodeId| answers.get(usize::from(node.as_bytes()[0]) - 1).copied().flatten();
         until(&config(nodes), id(0), granted, witness)

@@ -1,10 +1,10 @@
-//! The decisions of the operator and the nodes, and nothing else.
+//! Pure decision logic shared by the operator and the nodes.
 //!
-//! This crate has all that operator and nodes must agree on: slots, topology, a shard's config and its epochs, the node's
-//! directives, and the planner. From a spec and an observed state, the planner finds the next steps.
+//! This crate contains everything that they must agree on: slots, topology, shard configurations and their
+//! epochs, node directives, and the planner, which derives the next steps from a spec and an observed state.
 //!
-//! Nothing in this crate does I/O, reads a clock, starts a thread, draws a random number or iterates over a hash map. Times
-//! and random values are arguments, so that every decision can be replayed.
+//! Nothing in this crate does I/O, reads a clock, starts a thread, generates random numbers or iterates over
+//! a hash map. Times and random values are passed in, so that every decision can be replayed.
 
 pub mod backup;
 pub mod commit;
@@ -38,6 +38,6 @@ pub mod users;
 /// The version that nodes and operator of this release report.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The highest version of Redis whose commands this release has; `redis_version` in `INFO`. Client libraries decide by it
-/// whether they use expiring fields and client-side caching.
+/// The newest Redis version whose commands this release supports, reported as `redis_version` in `INFO`.
+/// Client libraries check it before using hash field TTLs and client-side caching.
 pub const REDIS_VERSION: &str = "7.4.0";

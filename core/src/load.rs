@@ -1,4 +1,5 @@
-//! The load of slots, in bytes or commands, and how slots are dealt out so that no shard has much more load than its share.
+//! Measures slot load in bytes or commands, and distributes slots so that no shard has much more than its
+//! share of the load.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,8 +19,8 @@ pub enum Measure {
 }
 
 impl Measure {
-    /// What each slot counts in addition to its load. So slots with little load are dealt out by their number, and small
-    /// changes move none.
+    /// A base cost added to each slot's load, so that lightly loaded slots are balanced by count and small
+    /// changes cause no migration.
     const fn of_slot(self) -> u64 {
         match self {
             Self::Bytes => 16 * 1024,
@@ -27,8 +28,8 @@ impl Measure {
         }
     }
 
-    /// Nothing moves while every shard is within this fraction of its share: a tenth of the bytes, or a fifth of the
-    /// commands, which change more.
+    /// The reciprocal of the tolerated deviation from a shard's share: 10% for bytes, and 20% for commands,
+    /// which fluctuate more.
     const fn tolerance(self) -> u64 {
         match self {
             Self::Bytes => 10,
@@ -37,15 +38,15 @@ impl Measure {
     }
 }
 
-/// The loads of a shard's slots, as a master reports them.
+/// The loads of a shard's slots, as reported by its master.
 ///
-/// Neighbouring slots are summed up in runs, so that a few dozen numbers are usually enough. A slot with much more load
-/// than others has a run of its own.
+/// Adjacent slots are aggregated into runs, so a few dozen numbers are usually enough. A slot with much more
+/// load than the others gets its own run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotLoads(Vec<Run>);
 
-/// The last slot of a run, the load of all its slots, and the load of the slot with the most.
+/// A run's last slot, total load and highest per-slot load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Run(Slot, u64, u64);
 
@@ -56,22 +57,22 @@ pub struct Piece {
     pub slots: Vec<Slot>,
     /// The load of all slots.
     pub load: u64,
-    /// The load of the slot with the most.
+    /// The highest load of any one slot.
     pub largest: u64,
 }
 
-/// A run has at most this fraction of the whole load, unless it is a single slot.
+/// A run holds at most `1 / PARTS` of the total load, unless it is a single slot.
 const PARTS: u64 = 32;
 
-/// So many slots in a row without load get a run of their own. A run only says how much load all of its slots have, so
-/// without this a shard could give away only a few of them at a time.
+/// This many consecutive idle slots get their own run. A run does not say which of its slots carry the load,
+/// so a shard could otherwise give away only a few of them at a time.
 const STRETCH: Slot = 256;
 
-/// Loads above this value count as this value, so that sums do not overflow.
+/// Loads are capped at this value so that sums do not overflow.
 const MOST: u64 = u64::MAX >> 16;
 
 impl SlotLoads {
-    /// Sums up the load of each slot.
+    /// Aggregates per-slot loads into runs.
     #[must_use]
     pub fn new(load: impl Fn(Slot) -> u64) -> Self {
         let most = (0..SLOT_COUNT).map(&load).fold(0, u64::saturating_add) / PARTS;
@@ -99,7 +100,7 @@ impl SlotLoads {
         self.0.iter().map(|run| run.1).fold(0, u64::saturating_add)
     }
 
-    /// The loads of the shard's slots in pieces. `slots` are all slots that the shard has.
+    /// Splits `slots`, which must be all of the shard's slots, into one piece per run.
     #[must_use]
     pub fn of(&self, slots: &SlotSet) -> Vec<Piece> {
         let slots: Vec<Slot> = slots.iter().collect();
@@ -115,14 +116,14 @@ impl SlotLoads {
 }
 
 impl Piece {
-    /// The piece with what its slots count in addition to their load.
+    /// Adds the per-slot base cost to the piece's load.
     fn counted(mut self, measure: Measure) -> Self {
         self.load = self.load.min(MOST) + measure.of_slot() * self.slots.len() as u64;
         self.largest = self.largest.min(MOST) + measure.of_slot();
         self
     }
 
-    /// Takes out the highest `count` slots. Their load is estimated by the average of the piece.
+    /// Splits off the highest `count` slots, estimating their load from the piece's average.
     #[must_use]
     pub fn split_off(&mut self, count: usize) -> Self {
         let all = self.slots.len().max(1) as u128;
@@ -134,16 +135,16 @@ impl Piece {
     }
 }
 
-/// A shard while slots are dealt out.
+/// A shard's working state during rebalancing.
 #[derive(Debug)]
 struct Holder {
     index: u16,
-    /// The load that it should have.
+    /// Target load.
     share: u64,
-    /// The load that it has.
+    /// Current load.
     load: u64,
     pieces: Vec<Piece>,
-    /// It has more than its share, but no slot that fits into another shard.
+    /// Set if the shard is over its share but none of its slots fits in another shard.
     stuck: bool,
     measure: Measure,
 }
@@ -168,10 +169,11 @@ impl Holder {
         over.max(self.lacks()) > self.share / self.measure.tolerance()
     }
 
-    /// Takes out slots with a load of at most `most`, even if the load of a piece is in a few of its slots.
+    /// Removes slots whose total load is at most `most`, even if a piece's load is concentrated in a few of
+    /// its slots.
     ///
-    /// The highest slots go first, so that the rest stays together. Slots that may have more load than `most` by themselves
-    /// are passed over. The pieces must be sorted, see [`Holder::sort`].
+    /// The highest slots go first, to keep the rest contiguous. Slots whose individual load may exceed `most`
+    /// are skipped. The pieces must be sorted; see [`Holder::sort`].
     fn give(&mut self, most: u64) -> Vec<Piece> {
         let (mut left, mut kept, mut given) = (most, Vec::new(), Vec::new());
         while let Some(mut piece) = self.pieces.pop() {
@@ -195,7 +197,7 @@ impl Holder {
         given
     }
 
-    /// Sorts its pieces, after it has taken some.
+    /// Restores the order of the pieces after some were added.
     fn sort(&mut self) {
         self.pieces.sort_unstable_by_key(|piece| piece.slots.first().copied());
     }
@@ -206,7 +208,7 @@ impl Holder {
     }
 }
 
-/// Whether [`moves`] would return none. This takes only the load and the number of each shard's slots.
+/// Whether [`moves`] would return nothing. Needs only each shard's total load and slot count.
 #[must_use]
 pub fn is_level(
     measure: Measure,
@@ -224,10 +226,12 @@ pub fn is_level(
         && weights.shares(total, shards).into_iter().all(is_near)
 }
 
-/// The moves after which every shard has about its share of the load; none if that is so already.
+/// Returns the migrations that give every shard approximately its share of the load. Empty if the cluster is
+/// already balanced.
 ///
-/// A shard beyond the first `shards` gives all of its slots. No other shard gives so much that it falls below its share, or
-/// takes so much that it gets above it, wherever in a piece the load is. So no slot moves back later.
+/// Shards with an index of `shards` or higher give up all their slots. Apart from that, no source drops below
+/// its share and no target exceeds it, however the load is distributed within a piece. Slots therefore never
+/// have to move back.
 #[must_use]
 pub fn moves(
     measure: Measure,
@@ -249,13 +253,13 @@ pub fn moves(
     for (from, pieces) in retiring {
         empty(Holder::new(measure, from, 0, pieces), &mut holders, &mut moves);
     }
-    // From now on, a shard that takes slots gives none.
+    // From here on, a shard that receives slots never gives any away.
     holders.iter_mut().for_each(Holder::sort);
     level(&mut holders, &mut moves);
     moves
 }
 
-/// Gives all slots of a shard that is to be removed to the shards that lack most.
+/// Moves all slots of a retiring shard to the shards furthest below their share.
 fn empty(mut from: Holder, holders: &mut [Holder], moves: &mut Vec<Move>) {
     while !from.pieces.is_empty() {
         let room = |holder: &&mut Holder| (holder.lacks(), Reverse(holder.load), Reverse(holder.index));
@@ -271,7 +275,7 @@ fn empty(mut from: Holder, holders: &mut [Holder], moves: &mut Vec<Move>) {
     }
 }
 
-/// Moves slots from the shards with most above their share to those that lack most, until no shard is far from its share.
+/// Moves slots from the most overloaded to the most underloaded shards until all are within tolerance.
 fn level(holders: &mut [Holder], moves: &mut Vec<Move>) {
     let most_of = |holders: &[Holder], amount: fn(&Holder) -> u64| {
         let amounts = holders.iter().map(amount).enumerate().filter(|(_, amount)| *amount > 0);
@@ -338,7 +342,8 @@ mod tests {
             *target = std::mem::take(target).union(slots);
         }
 
-        /// A shard with more than its share and the tolerance, though one of its slots would fit elsewhere.
+        /// Finds a shard that exceeds its share by more than the tolerance even though one of its slots would
+        /// fit elsewhere.
         fn too_full(&self, shards: u16, weights: &Weights, tolerance: f64) -> Option<u16> {
             let total: u64 = self.owned.values().map(|slots| self.counted(slots)).sum();
             let shares = weights.shares(total, shards);
@@ -355,7 +360,7 @@ mod tests {
         }
     }
 
-    /// Slots of about the same size, and some with far more.
+    /// Generates slots of similar size, with a few much larger ones.
     fn any_data() -> impl Strategy<Value = Data> {
         let heavy = prop::collection::vec((0..SLOT_COUNT, 1u64..1 << 32), 0..20);
         (0u64..1 << 22, heavy, 1u16..12, any::<u64>()).prop_map(|(mean, heavy, shards, seed)| {
@@ -456,10 +461,10 @@ mod tests {
     }
 
     proptest! {
-        // Each case plans some hundred times over all slots.
+        // Each case runs a few hundred plans over all slots.
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// One batch at a time, by the loads that nodes report: it ends, and no slot moves back.
+        /// Rebalancing batch by batch from reported loads terminates and never moves a slot back.
         #[test]
         fn what_nodes_tell_is_enough(
             mut data in any_data(), shards in 1u16..12, weights in any_weights(), batch in 500usize..5000,

@@ -1,8 +1,8 @@
-//! The opinions that the nodes of a shard have of each other.
+//! Each node's view ("opinion") of the health of the other nodes in its shard.
 //!
-//! Each node asks the others again and again (`spec.failover.pingInterval`), and reports the results. So any node can tell
-//! which nodes are down for one observer, and which for most of them. These are SDOWN and ODOWN of Redis Sentinel, and
-//! `fail?` and `fail` of Redis Cluster.
+//! Every node pings the others periodically (`spec.failover.pingInterval`) and reports the results. Any node
+//! can therefore tell whether a node is down for one observer or for a majority. This corresponds to SDOWN
+//! and ODOWN in Redis Sentinel, and to `fail?` and `fail` in Redis Cluster.
 
 use std::fmt;
 
@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::control::NodeReport;
 use crate::id::NodeId;
 
-/// The opinion that a node has of another one of its shard.
+/// One node's view of another node in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opinion {
     /// The other node.
     pub id: NodeId,
-    /// Whether the other node has been silent for `spec.failover.downAfter`. A master that says that it does not serve
-    /// counts as silent.
+    /// Whether the other node has been unresponsive for `spec.failover.downAfter`. A master that reports that
+    /// it is not serving counts as unresponsive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
-    /// Why the other node did not answer the last question; `None` if it did.
+    /// Why the last ping failed. `None` if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<Trouble>,
 }
@@ -28,15 +28,15 @@ pub struct Opinion {
 /// Why a node does not answer, as far as another node can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Trouble {
-    /// Its machine refuses connections: no process listens.
+    /// Connections are refused because no process is listening.
     Ended,
-    /// Its machine refuses connections, but the process asks others. A firewall between them rejects connections.
+    /// Connections are refused although the process still pings other nodes, so a firewall is rejecting them.
     Rejected,
-    /// It accepts connections and answers nothing. The process is frozen, or its data thread hangs.
+    /// The node accepts connections but never replies. The process is frozen or its data thread is hung.
     Stuck,
-    /// Nothing comes back from its machine.
+    /// The host does not respond at all.
     Unreachable,
-    /// It answers with an error, or with a text that is no report.
+    /// The node replies with an error or an invalid report.
     Refuses,
 }
 
@@ -57,18 +57,18 @@ impl Trouble {
 impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Ended => "refuses connections: its process has ended",
-            Self::Rejected => "runs, and connections to it are refused: a firewall rejects them",
+            Self::Ended => "refuses connections: its process has exited",
+            Self::Rejected => "is running, but a firewall rejects connections to it",
             Self::Stuck => {
-                "takes connections and answers nothing: its process is frozen, or its data thread is stuck"
+                "accepts connections but does not reply: its process is frozen, or its data thread is stuck"
             }
             Self::Unreachable => "cannot be reached",
-            Self::Refuses => "answers with errors: its log says why",
+            Self::Refuses => "replies with errors: check its log",
         })
     }
 }
 
-/// The opinion that the reporting node has of another one; `None` if it has none.
+/// The reporting node's view of the node `id`, if it has one.
 #[must_use]
 pub fn of(report: &NodeReport, id: NodeId) -> Option<&Opinion> {
     report.peers.iter().find(|opinion| opinion.id == id)

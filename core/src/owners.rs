@@ -1,11 +1,11 @@
-//! Which shard has which slots, as a node sees it, and which transfers of slots a master accepts.
+//! Slot ownership as seen by a node, and a master's validation of slot transfers.
 
 use std::collections::BTreeMap;
 
 use crate::shard::{ClusterMap, ShardConfig, Transfer};
 use crate::slot::{Slot, SlotSet};
 
-/// The slots of each shard, by the node's own config and by the map.
+/// Each shard's slots, according to the node's own configuration and the cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Owners {
     shown: BTreeMap<u16, SlotSet>,
@@ -22,11 +22,11 @@ pub fn known_shards<'a>(
 }
 
 impl Owners {
-    /// The owners by these configs. If two of them claim a slot, the node's own config comes first: the others may be
-    /// older.
+    /// Derives slot ownership from the configurations. If two claim the same slot, the node's own wins,
+    /// because the others may be stale.
     ///
-    /// Slots that were given away still belong to the source shard here, until the target shard is known to serve them.
-    /// Until then the source shard holds requests for them.
+    /// Slots that have been handed over are attributed to the source shard until the target is known to serve
+    /// them. Until then, the source delays requests for them.
     #[must_use]
     pub fn of(own: Option<&ShardConfig>, map: Option<&ClusterMap>) -> Self {
         let shards = || known_shards(own, map);
@@ -34,7 +34,7 @@ impl Owners {
         let given = shards().flat_map(|config| config.given.iter().map(|given| (config.shard, &given.slots)));
         let left = shards().map(|config| (config.shard, &config.left));
         let (mut shown, mut all) = (BTreeMap::<u16, SlotSet>::new(), SlotSet::default());
-        // The first shard that claims a slot has it.
+        // The first shard to claim a slot wins.
         for (shard, slots) in served.chain(given).chain(left) {
             let free = slots.clone().without(&all);
             if !free.is_empty() {
@@ -47,30 +47,30 @@ impl Owners {
         Self { shown, between }
     }
 
-    /// The slots of each shard, as clients should see them: those that it serves, and those that it has given away but the
-    /// target shard does not serve yet.
+    /// Each shard's slots as shown to clients: those that it serves, plus those that it has handed over to a
+    /// target that is not serving them yet.
     #[must_use]
     pub fn shown(&self) -> &BTreeMap<u16, SlotSet> {
         &self.shown
     }
 
-    /// Slots of the node's own shard that no shard serves for a moment.
+    /// Slots of the node's shard that are in mid-handover and temporarily not served by any shard.
     #[must_use]
     pub fn between(&self) -> &SlotSet {
         &self.between
     }
 
-    /// The shard that has a slot.
+    /// The shard that owns a slot.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<u16> {
         self.shown.iter().find(|(_, slots)| slots.contains(slot)).map(|(shard, _)| *shard)
     }
 }
 
-/// The slots among `shown` that the own shard does not serve.
+/// The slots in `shown` that the node's shard does not serve.
 ///
-/// It gave them away, and the target shard is not known to serve them yet. Or it took them, and the map does not say so
-/// yet, which shows what a majority knows.
+/// These are slots that it has handed over to a target not yet known to serve them, and slots that it has
+/// received but that are not yet in the map. The map reflects what a majority knows.
 fn between_masters(own: &ShardConfig, map: Option<&ClusterMap>, shown: Option<&SlotSet>) -> SlotSet {
     let Some(shown) = shown else { return SlotSet::default() };
     let mapped = map.into_iter().flat_map(|map| &map.shards).find(|mapped| mapped.shard == own.shard);
@@ -81,22 +81,22 @@ fn between_masters(own: &ShardConfig, map: Option<&ClusterMap>, shown: Option<&S
     unmapped.fold(shown.clone().without(&own.slots), |between, taken| between.union(&taken.slots))
 }
 
-/// Why a master refuses a config that moves slots.
+/// Why a master rejects a configuration that transfers slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unmoved {
-    /// The master gives these slots away, but has not sent all writes to them, or no longer holds writes.
+    /// The master is the source, but has not sent all writes for these slots or is no longer pausing writes.
     NotSent(SlotSet),
-    /// The master takes these slots, but not all of their keys have arrived.
+    /// The master is the target, but has not received all keys in these slots.
     NotArrived(SlotSet),
 }
 
-/// Checks the transfers of slots in `next`, the new config of a serving master that has the config `present`.
+/// Validates the slot transfers when a serving master goes from the configuration `present` to `next`.
 ///
-/// `has_sent` tells whether the master has sent all writes from before a certificate's hold, and still holds writes.
-/// `has_all` tells whether all of these writes have arrived here.
+/// `has_sent` returns whether the master has sent all writes that precede a transfer's write pause and is
+/// still paused. `has_all` returns whether all those writes have arrived at this node.
 ///
 /// # Errors
-/// If slots are given away or taken without a certificate, or too early.
+/// If slots change owner too early or without a [`Transfer`] certificate.
 pub fn check_transfers(
     present: &ShardConfig,
     next: &ShardConfig,
@@ -126,8 +126,8 @@ pub fn check_transfers(
     Ok(())
 }
 
-/// The slots whose keys a master deletes, because another shard has them. `given_up` are slots of failed imports, and
-/// `importing` those of the present one.
+/// The slots whose keys a master should delete because another shard owns them. `given_up` are the slots of
+/// failed imports, and `importing` those of the current import.
 #[must_use]
 pub fn leftovers(config: &ShardConfig, given_up: &SlotSet, importing: Option<&SlotSet>) -> SlotSet {
     let given = config.given.iter().map(|given| &given.slots);

@@ -1,18 +1,18 @@
-//! The progress of slots that move, as their source counts it.
+//! Slot migration progress, as measured by the source.
 
 use serde::{Deserialize, Serialize};
 
 use crate::slot::SlotSet;
 
-/// The progress of slots that move together.
+/// The progress of one slot migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Progress {
-    /// Bytes of their keys when the move began.
+    /// Size of the slots' data when the migration started.
     pub total_bytes: u64,
     /// Bytes that were sent.
     pub done_bytes: u64,
-    /// Milliseconds since the move began, or how long it took if it is over.
+    /// Milliseconds since the migration started, or its total duration once finished.
     pub elapsed_ms: u64,
     /// The longest time that writes to the slots had to wait, in milliseconds.
     pub pause_ms: u64,
@@ -33,7 +33,7 @@ impl Progress {
     }
 }
 
-/// Slots that another shard serves now.
+/// A completed outgoing slot migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Moved {

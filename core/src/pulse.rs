@@ -1,5 +1,5 @@
-//! Short reports. While nothing but traffic happens, only a few numbers of a node's report change. An operator that has the
-//! rest of the report gets only these numbers.
+//! Short reports. In steady state, only a few numbers in a node's report (its "pulse") change. An operator
+//! that already has the rest of the report receives only those numbers.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,8 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 impl Pulse {
-    /// Takes these numbers out of a report. The rest stays the same from one report to the next, unless something happens.
+    /// Moves the volatile numbers out of a report. In steady state, what remains is identical from one report
+    /// to the next.
     #[must_use]
     pub fn take(report: &mut NodeReport) -> Self {
         let mut pulse = Self::default();
@@ -44,7 +45,8 @@ impl Pulse {
         self.exchange(report);
     }
 
-    /// Swaps the numbers with those of a report. This is the only list of them.
+    /// Swaps the numbers with those in a report. Both `take` and `put` use this, so the fields are listed
+    /// only once.
     fn exchange(&mut self, report: &mut NodeReport) {
         use std::mem::swap;
         swap(&mut self.clock_ms, &mut report.clock_ms);
@@ -69,7 +71,7 @@ impl Pulse {
     }
 }
 
-/// What a node answers to `KV REPORT`.
+/// A node's reply to `KV REPORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// A whole report, with the digest of the fields outside the pulse. Nodes of older releases send no digest.
@@ -97,13 +99,13 @@ struct Short {
     pulse: Pulse,
 }
 
-/// The beginning of a short answer. No whole report begins like this.
+/// The prefix that distinguishes a short reply from a full report.
 const SHORT: &[u8] = br#"{"since":"#;
 
-/// The answer to an operator that has the report with the digest `since`.
+/// Encodes the reply for an operator whose last report has the digest `since`.
 ///
 /// # Errors
-/// If the report cannot be written as JSON.
+/// If the report cannot be serialized as JSON.
 pub fn answer(report: NodeReport, since: Option<&str>) -> Result<Vec<u8>, serde_json::Error> {
     answer_with_terms(report, &TermHistory::default(), since)
 }
@@ -125,10 +127,10 @@ pub fn answer_with_terms(
 }
 
 impl Answer {
-    /// Reads an answer. Nodes of older releases send only whole reports.
+    /// Parses a reply. Older releases send only full reports.
     ///
     /// # Errors
-    /// If the text is no report.
+    /// If the text is not a valid report.
     pub fn read(text: &[u8]) -> Result<Self, serde_json::Error> {
         if text.starts_with(SHORT) {
             return serde_json::from_slice(text).map(|Short { since, pulse }| Self::Pulse(since, pulse));
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// A report with all optional fields. `n` stands for the numbers of the pulse.
+    /// Builds a report with all optional fields, using `n` for the pulse values.
     fn report(n: u64, state: &str) -> NodeReport {
         let id = "01".repeat(20);
         serde_json::from_value(json!({

@@ -1,7 +1,6 @@
-//! How many copies an acknowledged write has, and how many promises a change of master needs.
+//! Quorum sizes: how many copies an acknowledged write has, and how many promises an election needs.
 //!
-//! Together these numbers ensure that no acknowledged write is lost: any set of nodes that can elect a master has a node in
-//! common with any set that can acknowledge a write.
+//! Every election quorum intersects every write quorum, which ensures that no acknowledged write is lost.
 
 use std::fmt;
 
@@ -13,29 +12,30 @@ use crate::id::NodeId;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "mode", rename_all_fields = "camelCase")]
 pub enum Acknowledge {
-    /// Only that of the master: replies leave at once.
+    /// Only the master's copy is required, so replies are sent immediately.
     #[default]
     Async,
-    /// Replies wait until so many replicas have the write. After the timeout the shard degrades to Async, and says so,
-    /// until the replicas have caught up.
+    /// Replies wait until `replicas` replicas have the write. On timeout, the shard degrades to Async and
+    /// reports this until the replicas catch up.
     SemiSync {
         /// Replicas that must have the write.
         replicas: u16,
-        /// For how long a reply waits, in milliseconds.
+        /// Maximum wait in milliseconds.
         timeout_ms: u64,
     },
-    /// Replies wait until so many nodes have the write. After the timeout the reply is an error, which says that the
+    /// Replies wait until `copies` nodes have the write. On timeout, the client gets an error saying that the
     /// outcome is unknown.
     Quorum {
         /// Nodes that must have the write, including the master.
         copies: u16,
-        /// For how long a reply waits, in milliseconds.
+        /// Maximum wait in milliseconds.
         timeout_ms: u64,
     },
 }
 
 impl Acknowledge {
-    /// Copies of an acknowledged write, including that of the master. With 1 the write is lost if the master is.
+    /// Number of copies of an acknowledged write, including the master's. With 1, losing the master loses the
+    /// write.
     #[must_use]
     pub const fn copies(self) -> u16 {
         match self {
@@ -45,7 +45,7 @@ impl Acknowledge {
         }
     }
 
-    /// For how long a reply waits at most, in milliseconds; `None` if replies do not wait.
+    /// Maximum time that a reply waits, in milliseconds. `None` if replies do not wait.
     #[must_use]
     pub const fn timeout_ms(self) -> Option<u64> {
         match self {
@@ -75,15 +75,15 @@ impl fmt::Display for Acknowledge {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Electorate {
-    /// The nodes that vote. D is their number.
+    /// The voting nodes. Their number is called D.
     pub voters: Vec<NodeId>,
     /// Copies of an acknowledged write among the voters, called W; 0 if acknowledged writes may be lost.
     pub copies: u16,
 }
 
 impl Electorate {
-    /// How many nodes are a majority. If the number of voters is even, the operator is a witness, which counts as one more
-    /// voter; `with_witness` says whether it votes.
+    /// The size of a majority. With an even number of voters, the operator acts as a witness with one extra
+    /// vote; `with_witness` says whether it takes part.
     #[must_use]
     pub fn majority(&self, with_witness: bool) -> usize {
         let data = self.voters.len();
@@ -100,7 +100,7 @@ impl Electorate {
         }
     }
 
-    /// The electorate without voters that are gone for good, and without the copies that they may have held.
+    /// Removes permanently lost voters, and discounts the copies that they may have held.
     #[must_use]
     pub fn without(mut self, gone: impl Fn(NodeId) -> bool) -> Self {
         let before = self.voters.len();
@@ -112,15 +112,16 @@ impl Electorate {
         self
     }
 
-    /// How many voters must know a decision so that every election sees it, however writes are acknowledged.
+    /// How many voters must know a decision for every election to see it, regardless of the acknowledgement
+    /// mode.
     #[must_use]
     pub fn decisive(&self) -> usize {
         let electing = self.majority(true).max(self.readers());
         (self.voters.len() + 1).saturating_sub(electing).max(usize::from(self.copies))
     }
 
-    /// The offset up to which at least `copies` voters have the stream; 0 if there are not so many. `held` returns the
-    /// offset of a node, if it counts.
+    /// The highest offset reached by at least `copies` voters, or 0 if there are not that many. `held`
+    /// returns a node's offset, or `None` to exclude it.
     #[must_use]
     pub fn reached(&self, copies: usize, held: impl Fn(NodeId) -> Option<u64>) -> u64 {
         let mut offsets: Vec<u64> = self.voters.iter().filter_map(|&id| held(id)).collect();
@@ -141,7 +142,7 @@ mod tests {
         Electorate { voters: (0..voters).map(id).collect(), copies }
     }
 
-    /// Every set of voters, as bits.
+    /// Every subset of the voters, as a bit mask.
     fn sets(voters: u8) -> impl Iterator<Item = u16> + Clone {
         0..1 << voters
     }

@@ -1,32 +1,33 @@
-//! Which slots go to which shard, so that every shard serves as many as it should.
+//! Computes the slot migrations that give every shard its share of the slots.
 //!
-//! The moves are computed anew from the slots that shards serve now. So nothing has to be undone if the spec changes
-//! midway, or a move fails.
+//! Migrations are always recomputed from the current slot assignment, so nothing has to be undone if the spec
+//! changes midway or a migration fails.
 
 use std::collections::BTreeMap;
 
 use crate::load::Measure;
 use crate::slot::SlotSet;
 
-/// How slots move between shards.
+/// Slot rebalancing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rebalance {
-    /// What is divided among the shards.
+    /// The quantity to balance across shards.
     pub strategy: Strategy,
-    /// How much each shard gets compared with the others.
+    /// The shards' relative weights.
     pub weights: Weights,
-    /// How many slots may move together, 1 to 16384. Clients of all slots of a batch wait together when it changes hands.
+    /// Maximum number of slots per batch, from 1 to 16384. All slots in a batch are paused together during
+    /// the handover.
     pub batch_slots: u16,
-    /// How many moves may be under way. A shard takes part in one at a time.
+    /// Maximum number of concurrent migrations. Each shard takes part in only one at a time.
     pub max_concurrent_moves: u16,
     /// Bytes per second that each move may send; `None` for no limit.
     pub max_bytes_per_second: Option<u64>,
-    /// Whether no further batch begins.
+    /// If true, no new batch starts.
     pub paused: bool,
-    /// What happens to clients that use a cluster of one shard like a single server, when there should be more shards.
+    /// How scale-out treats clients that use a single-shard cluster like a standalone server.
     pub single_server_clients: SingleServerClients,
-    /// For how long no higher number of shards must have been asked for before shards are removed, in milliseconds. Until
-    /// then the operator plans with the old `shards`.
+    /// Scale-in is delayed until no higher shard count has been requested for this many milliseconds. Until
+    /// then, the operator plans with the old `shards`.
     pub stabilization_ms: u64,
 }
 
@@ -45,31 +46,30 @@ impl Default for Rebalance {
     }
 }
 
-/// What happens to clients that know no cluster and use keys of several slots together, when slots should go to a second
-/// shard.
+/// How to treat non-cluster-aware clients that send cross-slot requests when scaling out to a second shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SingleServerClients {
     /// No slot moves while there are such clients.
     #[default]
     Protect,
-    /// Slots move, and commands with keys of several slots are refused from then on.
+    /// Migrate slots anyway, and reject cross-slot commands from then on.
     Refuse,
 }
 
-/// What is divided among the shards.
+/// The quantity to balance across shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
     /// The number of slots, see [`moves`].
     #[default]
     Slots,
-    /// The memory of keys, see [`load::moves`](crate::load::moves).
+    /// Memory usage; see [`load::moves`](crate::load::moves).
     Memory,
-    /// The commands for keys, see [`load::moves`](crate::load::moves).
+    /// Command rate; see [`load::moves`](crate::load::moves).
     Commands,
 }
 
 impl Strategy {
-    /// The load that the strategy needs to know of each slot; `None` if only the number of slots counts.
+    /// The per-slot load that the strategy balances, or `None` if it only counts slots.
     #[must_use]
     pub fn measure(self) -> Option<Measure> {
         match self {
@@ -80,7 +80,7 @@ impl Strategy {
     }
 }
 
-/// How much each shard gets compared with the others, by its index. With twice the weight, a shard gets twice as much.
+/// Relative weights by shard index. A shard with twice the weight gets twice the share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Weights(BTreeMap<u16, u16>);
 
@@ -108,21 +108,22 @@ impl FromIterator<(u16, u16)> for Weights {
     }
 }
 
-/// Slots that should go from one shard to another.
+/// A planned slot migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The slots.
     pub slots: SlotSet,
-    /// Index of the shard that serves the slots.
+    /// Index of the source shard.
     pub from: u16,
-    /// Index of the shard that gets the slots.
+    /// Index of the target shard.
     pub to: u16,
 }
 
-/// The moves after which the shards 0 to `shards` serve all slots of `owned`, each as many as its weight says, or one more.
+/// Returns the migrations that distribute the slots in `owned` across shards `0..shards` in proportion to
+/// their weights, to within one slot.
 ///
-/// As few slots as possible move, and none twice. Shards beyond these give all of their slots. Slots that no shard owns are
-/// left alone.
+/// As few slots as possible move, and none moves twice. Higher-numbered shards give up all their slots.
+/// Unowned slots are left alone.
 #[must_use]
 pub fn moves(owned: &BTreeMap<u16, SlotSet>, shards: u16, weights: &Weights) -> Vec<Move> {
     let quotas = quotas(owned, shards, weights);
@@ -149,9 +150,9 @@ pub fn moves(owned: &BTreeMap<u16, SlotSet>, shards: u16, weights: &Weights) -> 
 
 /// How many slots each shard should serve.
 ///
-/// The shares are rounded down, and the slots that are left over go to shards with more than their share, so that as few
-/// slots as possible move. These shards stay the same while slots move. So a move that is under way stays wanted until it
-/// is done.
+/// Shares are rounded down, and the remainder goes to shards that already exceed their share, to minimize
+/// migration. That choice is stable while slots migrate, so a running migration remains wanted until it
+/// completes.
 fn quotas(owned: &BTreeMap<u16, SlotSet>, shards: u16, weights: &Weights) -> BTreeMap<u16, usize> {
     let total: usize = owned.values().map(SlotSet::len).sum();
     let len = |shard: u16| owned.get(&shard).map_or(0, SlotSet::len);
@@ -164,14 +165,14 @@ fn quotas(owned: &BTreeMap<u16, SlotSet>, shards: u16, weights: &Weights) -> BTr
 }
 
 impl Move {
-    /// The estimated bytes of these slots, if all `slots` slots of the source shard have `bytes`.
+    /// Estimates the size of the migrated slots, given that the source holds `bytes` in `slots` slots.
     #[must_use]
     pub fn share_of(&self, bytes: u64, slots: usize) -> u64 {
         bytes.saturating_mul(self.slots.len() as u64) / (slots as u64).max(1)
     }
 
-    /// The first batch of a move, with at most `most` slots. It has the highest ones, so that the rest of the source
-    /// shard's slots stays in one piece.
+    /// The first batch of a migration, with at most `most` slots. It takes the highest slots, so that the
+    /// source's remaining slots stay contiguous.
     #[must_use]
     pub fn batch(mut self, most: usize) -> Self {
         if self.slots.len() > most {
@@ -201,7 +202,7 @@ mod tests {
         (0..shards).map(|shard| (shard, even_share(shard, shards))).collect()
     }
 
-    /// Slots that are dealt out to shards at random. Some belong to no shard.
+    /// Generates a random slot assignment, with some slots left unassigned.
     fn any_owned() -> impl Strategy<Value = BTreeMap<u16, SlotSet>> {
         (1u16..12, any::<u64>()).prop_map(|(shards, seed)| {
             let mut owned: BTreeMap<u16, SlotSet> = (0..shards).map(|s| (s, SlotSet::default())).collect();
@@ -228,8 +229,8 @@ mod tests {
         moves.iter().map(|one| one.slots.len()).sum()
     }
 
-    /// How many slots must move at least: those that shards lack to their share. The shards with most above their share may
-    /// keep one more.
+    /// The minimum number of slots that must move: the shards' total shortfall from their shares. The shards
+    /// furthest above their share may keep one extra slot.
     fn least(owned: &BTreeMap<u16, SlotSet>, shards: u16, weights: &Weights) -> usize {
         let total: usize = owned.values().map(SlotSet::len).sum();
         let sum: u64 = (0..shards).map(|s| weights.of(s)).sum();
@@ -290,8 +291,7 @@ mod tests {
             prop_assert!(super::moves(&after, shards, &weights).is_empty());
         }
 
-        /// Several moves are under way at a time, each between two shards that take part in no other, and they end in any
-        /// order.
+        /// Several migrations between disjoint pairs of shards run concurrently and finish in any order.
         #[test]
         fn what_is_under_way_stays_wanted_whatever_else_is_done(
             owned in any_owned(), shards in 1u16..12, weights in any_weights(), batch in 1usize..3000, seed in any::<usize>(),

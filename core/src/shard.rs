@@ -1,4 +1,4 @@
-//! The config that the nodes of a shard agree on, and the map of the cluster that every node knows.
+//! The configuration that a shard's nodes agree on, and the cluster map that every node holds.
 
 use std::collections::BTreeMap;
 
@@ -12,35 +12,36 @@ use crate::slot::SlotSet;
 use crate::source::Source;
 use crate::topology::Topology;
 
-/// The longest time that a master may be silent: a day.
+/// Upper limit for `down_after_ms`: one day.
 const LONGEST_MS: u64 = 24 * 3600 * 1000;
 
-/// Whether a node is the writer of its shard or a copy.
+/// A node's role in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// The shard's one writer.
+    /// The shard's only writer.
     Master,
-    /// A copy, which its parent feeds.
+    /// Replicates from its upstream.
     Replica,
 }
 
-/// One node of a shard, as the shard's config has it.
+/// A node's entry in the shard configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
-    /// Its random id. A pod with the same name and another id is another node.
+    /// The node's random ID. A pod with the same name but a different ID is a different node.
     pub id: NodeId,
     /// Its name, which is the name of its pod, such as `shop-0-1`.
     pub name: String,
-    /// The node that feeds it; `None` for the master.
+    /// The node's upstream, or `None` for the master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<NodeId>,
 }
 
-/// The config of a shard. Each change has a higher epoch, and a node that promised an epoch refuses older configs.
+/// A shard configuration. Every change has a higher epoch, and a node that has promised an epoch rejects
+/// older configurations.
 ///
-/// Before a new config is sent (`KV ACCEPT`), a majority must promise its epoch (`KV PREPARE`). The master gets it first.
-/// "Who decides" in ARCHITECTURE.md has the reasons.
+/// Before a new configuration is sent (`KV ACCEPT`), a majority must promise its epoch (`KV PREPARE`). The
+/// master receives it first. ARCHITECTURE.md explains why.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardConfig {
@@ -59,57 +60,59 @@ pub struct ShardConfig {
     /// How many copies an acknowledged write has.
     #[serde(default)]
     pub acknowledge: Acknowledge,
-    /// Which replicas the master feeds, and which other replicas do.
+    /// The replication topology.
     #[serde(default)]
     pub topology: Topology,
-    /// When a silent master is replaced, and what a master does that is cut off.
+    /// When an unresponsive master is replaced, and how a partitioned master behaves.
     #[serde(default)]
     pub failover: Failover,
-    /// The server that the master follows. Meanwhile the shard takes no writes. `None` if the shard has data of its own.
+    /// The external server that the master replicates from, if any. The shard rejects writes while this is
+    /// set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
-    /// The earlier electorates, after members or copies have changed. They and the new one must all acknowledge each write,
-    /// and all elect. So no decision of one goes unseen by another. Ends when all have the earlier writes.
+    /// The previous electorates after a change to the members or the number of copies. Writes and elections
+    /// need a quorum in each of them as well as in the new one, so that none misses a decision. Cleared once
+    /// all have the earlier writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overlap: Vec<Electorate>,
     /// Voters of `overlap` that are no longer members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<Member>,
-    /// Slots that the shard gave away. It keeps their data until the other shard is known to serve them.
+    /// Slots that the shard has handed over. It keeps their data until the target is known to serve them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given: Vec<Transfer>,
-    /// Slots that the shard took, until the source shard is known to have deleted its certificate. They are also in
-    /// `slots`.
+    /// Slots that the shard has received, listed until the source is known to have deleted its certificate.
+    /// They are also in `slots`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taken: Vec<Transfer>,
-    /// Slots that another shard serves, though keys of them may be here, left over or just arriving. The master deletes
-    /// these keys, unless it imports the slots.
+    /// Slots served by another shard for which this shard may hold leftover or incoming keys. The master
+    /// deletes those keys unless it is importing the slots.
     #[serde(default, skip_serializing_if = "SlotSet::is_empty")]
     pub left: SlotSet,
-    /// Among how many shards all slots were divided when the cluster was founded; `None` if its shards took over the slots
-    /// of another cluster.
+    /// The number of shards across which the slots were divided at bootstrap. `None` if the slot assignment
+    /// was taken from another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founding_shards: Option<u16>,
 }
 
-/// A transfer certificate: slots that went from one shard to another. As soon as the source shard's config has it, the
-/// slots belong to the target shard, whichever nodes are lost afterwards.
+/// A transfer certificate, which records a change of slot ownership. Once it is in the source shard's
+/// configuration, the slots belong to the target, regardless of which nodes fail afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Transfer {
     /// The slots.
     pub slots: SlotSet,
-    /// Index of the shard that gives the slots.
+    /// Index of the source shard.
     pub from: u16,
-    /// Index of the shard that gets the slots.
+    /// Index of the target shard.
     pub to: u16,
-    /// The id of the hold of writes during which the transfer was decided. A node that has received this id has all earlier
-    /// writes.
+    /// The ID of the write pause during which the transfer was decided. A node that has received this ID has
+    /// all earlier writes.
     pub id: String,
 }
 
 impl ShardConfig {
-    /// A config with default settings, for a shard where nothing is under way.
+    /// Creates a configuration with default settings and no changes in progress.
     #[must_use]
     pub fn new(
         uid: ClusterUid,
@@ -154,7 +157,7 @@ impl ShardConfig {
         self.members.iter().chain(&self.former)
     }
 
-    /// The role of the node with this id; `None` if it is no member.
+    /// The role of the node with this ID, or `None` if it is not a member.
     #[must_use]
     pub fn role(&self, id: NodeId) -> Option<Role> {
         self.member(id).map(|_| if id == self.master { Role::Master } else { Role::Replica })
@@ -166,11 +169,11 @@ impl ShardConfig {
         self.acknowledge.holds_replies()
     }
 
-    /// Checks that the master is a member without a parent, that ids and names are unique, that the parents of every other
-    /// member lead to the master, that transfers match the slots, and that the times of failover make sense.
+    /// Checks that the master is a member with no upstream, IDs and names are unique, every other member's
+    /// upstream chain reaches the master, transfers match the slots, and the failover timeouts are valid.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first violation found.
     pub fn validate(&self) -> Result<(), InvalidConfig> {
         let master = self.member(self.master).ok_or(InvalidConfig::MasterNotMember(self.master))?;
         if master.parent.is_some() {
@@ -220,16 +223,19 @@ pub enum InvalidConfig {
     /// The master is not in the list of members.
     #[error("master {0} is not a member")]
     MasterNotMember(NodeId),
-    /// A lease must be shorter than the time after which a silent master is replaced, and that time must have a limit.
-    #[error("a lease of {lease_ms} ms, and a master that is down after {down_after_ms} ms, make no sense")]
+    /// The lease must be non-zero and shorter than `down_after_ms`, which must not exceed a day.
+    #[error(
+        "invalid failover timeouts: the lease ({lease_ms} ms) must be positive and shorter than downAfter \
+         ({down_after_ms} ms), which must not exceed a day"
+    )]
     Failover {
-        /// For how long a master must be silent until it counts as down.
+        /// How long a master must be unresponsive to be considered down.
         down_after_ms: u64,
-        /// For how long an answer binds its voter.
+        /// The lease duration.
         lease_ms: u64,
     },
-    /// The master has a parent.
-    #[error("master {0} has a parent")]
+    /// The master has an upstream.
+    #[error("master {0} has an upstream")]
     MasterHasParent(NodeId),
     /// Two members share an id or a name.
     #[error("two members share an id or a name")]
@@ -237,34 +243,34 @@ pub enum InvalidConfig {
     /// A slot is served though it was given away, or was taken and is not served.
     #[error("slots that are served were given away, or slots that were taken are not served")]
     Transfers,
-    /// A parent is not in the list of members.
-    #[error("member {0} has a parent {1} that is not a member")]
+    /// An upstream is not a member.
+    #[error("member {0} has an upstream {1} that is not a member")]
     ParentNotMember(NodeId, NodeId),
-    /// The parents of a member do not lead to the master.
-    #[error("member {0} is not fed by the master: its parents form a cycle")]
+    /// A member's upstream chain does not reach the master.
+    #[error("member {0} does not replicate from the master: its upstreams form a cycle")]
     NotFedByMaster(NodeId),
 }
 
-/// Where a node can be reached. Addresses are not part of a shard's config: they change without a decision, and a handshake
-/// proves which node answers.
+/// A node's network address. Addresses are not part of the shard configuration: they change without a vote,
+/// and the handshake verifies which node is responding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeAddress {
     /// IP address that peers and clients connect to.
     pub ip: String,
-    /// DNS name, which stays when the IP address changes; empty if there is none.
+    /// Stable DNS name that survives IP address changes. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
     /// Port of the data protocol.
     pub port: u16,
     /// Port for peers, as `CLUSTER NODES` announces it.
     pub bus_port: u16,
-    /// Where clients outside the nodes' network reach the node; `None` if they cannot, or not yet.
+    /// The address for clients outside the nodes' network, if one has been assigned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external: Option<Box<ExternalAddress>>,
 }
 
-/// Where a node can be reached from another network: at a load balancer, or at its machine.
+/// A node's address on another network, through a load balancer or its host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExternalAddress {
@@ -273,16 +279,16 @@ pub struct ExternalAddress {
     /// DNS name that the user chose for the node; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// Port that leads to the node's `kv-external-port`.
+    /// Port that forwards to the node's `kv-external-port`.
     pub port: u16,
-    /// Port that leads to the node's `kv-external-sentinel-port`.
+    /// Port that forwards to the node's `kv-external-sentinel-port`.
     pub sentinel_port: u16,
 }
 
-/// All shards with the addresses of their nodes. Nodes answer `CLUSTER SLOTS` and redirect clients by it.
+/// All shards and their nodes' addresses. Nodes use the map to answer `CLUSTER SLOTS` and redirect clients.
 ///
-/// For its own shard a node trusts only the config that it accepted. For each other shard it keeps the config with the
-/// highest epoch that it was shown.
+/// For its own shard, a node trusts only the configuration that it accepted. For every other shard, it keeps
+/// the highest-epoch configuration that it has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterMap {
@@ -299,11 +305,11 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// Replaces each config by that of `old` if it is newer. A shard without any of the old members is another shard with
-    /// the same index, whose epochs began anew.
+    /// Replaces each configuration with the one in `old` if that is newer. A shard that shares no members
+    /// with the old one is treated as a recreated shard whose epochs have restarted.
     ///
-    /// What is missing in this map stays as it was in `old`: the address of a member, and a shard with the slots that no
-    /// other shard has.
+    /// Entries missing from this map are carried over from `old`: member addresses, and shards with slots
+    /// that no other shard owns.
     pub fn keep_newer_of(&mut self, old: &Self) {
         for shard in &mut self.shards {
             let same = |known: &ShardConfig| known.members.iter().any(|old| shard.member(old.id).is_some());
@@ -397,7 +403,7 @@ mod tests {
         new.keep_newer_of(&old);
         assert_eq!(new.shards, [shard(0, 0..50), shard(1, 50..200), shard(2, 200..300)]);
         assert_eq!(new.down, [id(0), id(2)]);
-        // One that was taken away had given all it had to others.
+        // A removed shard is dropped once other shards own all its slots.
         let mut new = map(vec![shard(1, 0..300)]);
         new.keep_newer_of(&old);
         assert_eq!((new.shards, new.down), (vec![shard(1, 0..300)], vec![]));

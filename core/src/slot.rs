@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize, Serializer};
 /// How many slots there are.
 pub const SLOT_COUNT: u16 = 16384;
 
-/// The table takes sixteen bytes at a time, since every command with a key needs it.
+/// Uses the faster slice-by-16 table, since every command with a key computes a CRC.
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 const WORDS: usize = SLOT_COUNT as usize / 64;
 
@@ -31,7 +31,7 @@ pub fn key_slot(key: &[u8]) -> Slot {
 /// key.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    // Most keys have no tag. A loop without an early exit looks at many bytes at a time.
+    // Most keys have no tag. A loop without an early exit can be vectorized.
     if key.iter().fold(0, |found, &b| found | u8::from(b == b'{')) == 0 {
         return key;
     }
@@ -43,8 +43,8 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
 }
 
-/// The slots of shard `index`, if all slots are dealt out evenly among `shards` shards. The numbers differ by one at most.
-/// Empty if there is no such shard.
+/// The slots of shard `index` when all slots are split evenly across `shards` shards. Shares differ by at
+/// most one slot. Empty if there is no such shard.
 #[must_use]
 pub fn even_share(index: u16, shards: u16) -> SlotSet {
     if index >= shards {
@@ -61,8 +61,7 @@ pub fn even_share(index: u16, shards: u16) -> SlotSet {
 
 type Words = [u64; WORDS];
 
-/// A set of slots. In JSON and in text it is a list of ranges: `["0-5460", "7000"]`. Copies share their memory of 2 kB
-/// until one of them changes.
+/// A set of slots, serialized as a list of ranges: `["0-5460", "7000"]`. The 2 kB bitmap is copy-on-write.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "Vec<String>")]
 pub struct SlotSet(Option<Arc<Words>>);
@@ -208,13 +207,13 @@ impl SlotSet {
         self
     }
 
-    /// Takes out the highest `count` slots, or all if there are no more.
+    /// Removes and returns the highest `count` slots, or all slots if there are fewer.
     #[must_use]
     pub fn split_highest(&mut self, count: usize) -> Self {
         let (mut split, mut left) = (Self::default(), count);
         for (word, taken) in self.words_mut().iter_mut().zip(split.words_mut()).rev() {
             let all = *word;
-            // Clears the lowest bits, as these slots are too many.
+            // Clear the lowest set bits until at most `left` remain.
             *taken = (left..all.count_ones() as usize).fold(all, |rest, _| rest & rest.wrapping_sub(1));
             *word = all & !*taken;
             left -= taken.count_ones() as usize;
@@ -331,7 +330,7 @@ impl fmt::Display for SlotRange {
     }
 }
 
-/// A text that is not a range of slots.
+/// The string is not a valid slot range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a slot range is FIRST-LAST with 0 <= FIRST <= LAST <= 16383, not {0:?}")]
 pub struct InvalidSlotRange(pub String);

@@ -1,4 +1,4 @@
-//! The running Redis or Valkey that a shard follows until the cut-over (`spec.source`).
+//! The external Redis or Valkey server that a shard replicates from until the cutover (`spec.source`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::slot::SlotSet;
 
-/// The server that a shard's master follows as a replica. Until the cut-over the shard takes no writes.
+/// The server that a shard's master replicates from. The shard rejects writes until the cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Source {
@@ -15,7 +15,7 @@ pub struct Source {
     pub host: String,
     /// Its port.
     pub port: u16,
-    /// Name of the Secret with user and password; `None` if the server asks for no password.
+    /// Name of the Secret with the user name and password. `None` if the server requires no password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// How the server's certificate is checked; `None` if the server does not speak TLS.
@@ -29,8 +29,8 @@ pub struct Source {
 /// How the certificate of a source is checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tls {
-    /// Name of the Secret with the authorities for the server's certificate, and with a client certificate; `None` if the
-    /// system's authorities are enough, and the server asks for no client certificate.
+    /// Name of the Secret with the CA certificates and the client certificate. `None` to use the system's CAs
+    /// and no client certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
 }
@@ -53,7 +53,7 @@ impl Sources {
         Self(BTreeMap::from([(shard, (source, SlotSet::all()))]))
     }
 
-    /// The masters of a Redis Cluster with their slots, for the shards in their order.
+    /// The masters of a Redis Cluster and their slots, in shard order.
     #[must_use]
     pub fn cluster(masters: Vec<(Source, SlotSet)>) -> Self {
         Self((0..).zip(masters).collect())
@@ -87,10 +87,11 @@ impl fmt::Display for Sources {
 /// What happens to a source's writers at the cut-over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Writers {
-    /// The source holds their writes (`CLIENT PAUSE WRITE`).
+    /// Writes are paused on the source (`CLIENT PAUSE WRITE`).
     #[default]
     Pause,
-    /// Nothing, because the user has stopped them. If the source still takes writes, there is no cut-over.
+    /// The user has already stopped the writers. The cutover does not proceed while the source still receives
+    /// writes.
     Stopped,
 }
 
@@ -102,8 +103,8 @@ pub struct Following {
     pub lag_bytes: Option<u64>,
     /// Whether a cut-over is under way.
     pub cutting_over: bool,
-    /// Whether all of the source's data has arrived, and the source takes no writes at the moment.
+    /// Whether all of the source's data has arrived and the source is not currently being written to.
     pub complete: bool,
-    /// What is wrong with the link, or prevents a cut-over.
+    /// Describes a problem with the link, or whatever is preventing a cutover.
     pub problem: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! What an archive says about its contents. These types are stored, so later releases must read them.
+//! Archive metadata. These types are persisted, so future releases must be able to read them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,33 +10,34 @@ use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 use crate::users::Table;
 
-/// The version of the format that is written.
+/// The current format version.
 pub const VERSION: u32 = 1;
 
-/// A time is restored from the last moment until then, if that is at most so many milliseconds older. Otherwise it lies in a gap.
+/// A requested time is restored from the preceding recovery point if that is at most this many milliseconds
+/// older. Otherwise the time falls in a gap.
 pub const GAP_MS: u64 = 10_000;
 
 /// A complete snapshot of a shard in the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Snapshot {
-    /// Tells it from all others.
+    /// Unique ID.
     pub id: String,
-    /// The offset of its data in the shard's stream.
+    /// The snapshot's offset in the shard's replication stream.
     pub offset: u64,
-    /// The database that the stream has selected there.
+    /// The database selected in the stream at that offset.
     pub db: usize,
     /// How many databases the node had.
     pub databases: usize,
-    /// The first segment that can have the stream from `offset` on.
+    /// The first segment that may contain the stream from `offset` onwards.
     pub segment: u64,
-    /// The number of its objects.
+    /// Number of objects that the snapshot is split into.
     pub parts: u32,
-    /// The length of the RDB file that they make up.
+    /// Total size of the RDB file.
     pub bytes: u64,
 }
 
-/// The part of one shard in a moment.
+/// One shard's part of a recovery point.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Cut {
@@ -44,44 +45,44 @@ pub struct Cut {
     pub shard: u16,
     /// The timeline of its stream.
     pub timeline: u64,
-    /// The snapshot to begin with.
+    /// The base snapshot.
     pub snapshot: Snapshot,
     /// The offset at which to stop.
     pub offset: u64,
-    /// The number of keys there, including those that have expired, and those of other slots.
+    /// Number of keys at that offset, including expired keys and keys in slots that the shard did not own.
     pub keys: u64,
-    /// The slots whose keys count.
+    /// The slots to restore from this shard.
     pub slots: SlotSet,
 }
 
-/// A state that all shards had at the same instant.
+/// A recovery point: the state of all shards at a single instant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Moment {
-    /// When, in milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub time_ms: u64,
     /// The key groups.
     pub groups: KeyGroups,
-    /// Whether any field of a hash expires.
+    /// Whether any hash field has a TTL.
     pub has_expiring_fields: bool,
-    /// The shards that have slots.
+    /// One cut for each shard that owns slots.
     pub cuts: Vec<Cut>,
 }
 
 impl Moment {
-    /// The first segment that it needs.
+    /// The first segment needed to restore this recovery point.
     #[must_use]
     pub fn first_segment(&self) -> u64 {
         self.cuts.iter().map(|cut| cut.snapshot.segment).min().unwrap_or(0)
     }
 }
 
-/// Bytes of a shard's stream in a segment.
+/// A contiguous range of a shard's stream within a segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
     /// The index of the shard.
     pub shard: u16,
-    /// Counts up at each gap in the shard's stream. Offsets of different timelines have nothing to do with each other.
+    /// Increases at every gap in the shard's stream. Offsets on different timelines are not comparable.
     pub timeline: u64,
     /// The offset of the first byte.
     pub offset: u64,
@@ -92,29 +93,29 @@ pub struct Chunk {
 /// How far a shard's stream is archived.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// The present timeline.
+    /// The current timeline.
     pub timeline: u64,
     /// The epoch of the master that was read last.
     pub epoch: Epoch,
-    /// The id of its history.
+    /// That master's replication ID.
     pub replid: String,
     /// The offset after the last byte.
     pub offset: u64,
-    /// The snapshots of this timeline that later moments can begin with, the oldest first.
+    /// The snapshots on this timeline that future recovery points can be based on, oldest first.
     pub snapshots: Vec<Snapshot>,
 }
 
-/// The last moment of an archive.
+/// The latest recovery point in an archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Latest {
     /// Its time.
     pub time_ms: u64,
-    /// The segment that has it.
+    /// The segment that contains it.
     pub segment: u64,
 }
 
-/// The description of a segment. The bytes of its chunks follow it, in their order.
+/// A segment's header. The chunk data follows it, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Index {
@@ -122,19 +123,21 @@ pub struct Index {
     pub number: u64,
     /// Its chunks.
     pub chunks: Vec<Chunk>,
-    /// Moments that need nothing beyond this segment, the oldest first.
+    /// The recovery points that this segment completes, oldest first.
     pub moments: Vec<Moment>,
-    /// A time, and the users from then on. Present if they have changed, and in the first segment of each snapshot.
+    /// The ACL users and the time from which they apply. Present when they have changed, and in the first
+    /// segment of each snapshot.
     pub users: Option<(u64, Table)>,
-    /// The last moment in this or an earlier segment.
+    /// The latest recovery point in this or an earlier segment.
     pub latest: Option<Latest>,
-    /// The last gaps: the times of two moments without any in between.
+    /// The most recent gaps, each given by the times of the recovery points on either side.
     pub gaps: Vec<(u64, u64)>,
-    /// Where to go on after this segment, by shard.
+    /// Where to resume each shard's stream after this segment.
     pub positions: BTreeMap<u16, Position>,
 }
 
-/// The record of a backup: a moment for which all shards got new snapshots. It is written last, and only once.
+/// Describes a backup, which is a recovery point with fresh snapshots of all shards. The manifest is written
+/// last and never modified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
@@ -142,22 +145,22 @@ pub struct Manifest {
     pub version: u32,
     /// The name of the backup.
     pub name: String,
-    /// The time of its moment, in milliseconds since 1970.
+    /// The recovery point, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The first segment that it needs.
     pub first_segment: u64,
-    /// The segment that has its moment.
+    /// The segment that contains the recovery point.
     pub last_segment: u64,
     /// The number of shards.
     pub shards: usize,
-    /// The number of keys, including those of slots that were moving.
+    /// Number of keys, including those in slots that were being migrated.
     pub keys: u64,
     /// The size of its snapshots before compression.
     pub bytes: u64,
 }
 
 impl Manifest {
-    /// The manifest of a backup whose moment is in this segment.
+    /// Creates the manifest of a backup whose recovery point is in `segment`.
     #[must_use]
     pub fn new(name: String, moment: &Moment, segment: u64) -> Self {
         Self {
@@ -173,7 +176,7 @@ impl Manifest {
     }
 }
 
-/// Follows the stream of a cut through the segments, from the first one of its snapshot on.
+/// Selects the stream data that a cut needs from successive segments, starting with its snapshot's segment.
 #[derive(Clone, Debug)]
 pub struct Replay {
     shard: u16,
@@ -190,7 +193,7 @@ impl Replay {
         Self { shard: cut.shard, timeline: cut.timeline, first_segment: cut.snapshot.segment, missing }
     }
 
-    /// Takes the bytes of a chunk that are to be applied next. Returns their place within the chunk, if it has any.
+    /// Returns the range of `chunk` to apply next, if any, and advances past it.
     pub fn take(&mut self, segment: u64, chunk: &Chunk) -> Option<Range<u64>> {
         let is_own =
             (chunk.shard, chunk.timeline) == (self.shard, self.timeline) && segment >= self.first_segment;
@@ -200,17 +203,19 @@ impl Replay {
         Some(from..to)
     }
 
-    /// The offsets that no chunk has had so far.
+    /// The range of offsets not yet covered by any chunk.
     #[must_use]
     pub fn missing(&self) -> Range<u64> {
         self.missing.clone()
     }
 }
 
-/// How many of the first `backups` retention deletes. They are in the order of their segments. With a stream, the oldest time that is
-/// promised needs the last backup before it. The newest backup always stays.
+/// Returns how many of the oldest `backups` have expired. They must be in segment order. With stream
+/// archiving, the last backup before the retention period is kept, since the start of the period depends on
+/// it. The newest backup is always kept.
 ///
-/// A backup from the future was made by a wrong clock. It goes with the next one that expires.
+/// A backup dated in the future comes from an incorrect clock. It is deleted along with the next backup that
+/// expires.
 #[must_use]
 pub fn expired(backups: &[Manifest], now_ms: u64, retention_ms: u64, has_stream: bool) -> usize {
     let cutoff_ms = now_ms.saturating_sub(retention_ms);
@@ -220,7 +225,8 @@ pub fn expired(backups: &[Manifest], now_ms: u64, retention_ms: u64, has_stream:
     old.saturating_sub(usize::from(has_stream)).min(backups.len().saturating_sub(1))
 }
 
-/// The first segment that these backups and all later moments need. Earlier segments can be deleted, and so can their snapshots.
+/// The first segment needed by these backups and all later recovery points. Earlier segments and their
+/// snapshots can be deleted.
 #[must_use]
 pub fn first_needed(backups: &[Manifest]) -> u64 {
     backups.iter().map(|backup| backup.first_segment).min().unwrap_or(0)

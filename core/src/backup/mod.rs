@@ -1,15 +1,17 @@
-//! Backups: which bytes make up a moment of the whole cluster, and which may be deleted.
+//! Backup logic: which data makes up a cluster-wide recovery point (a "moment" in identifiers), and which may
+//! be deleted.
 //!
-//! The archive of a cluster has a snapshot of each shard, and the streams of all shards in numbered segments. A moment names an offset
-//! in each stream. Its state is each shard's snapshot, followed by that shard's stream up to the offset, reduced to the slots that the
-//! shard had then.
+//! A cluster's archive contains a snapshot of each shard, and the replication streams of all shards in
+//! numbered segments. A recovery point specifies an offset in each stream. It is restored by loading each
+//! shard's snapshot, replaying the stream up to that offset, and keeping only the slots that the shard owned
+//! at the time.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`stream`] | what a reader of a shard's stream and a node say to each other |
-//! | [`catalog`] | what the archive says about its contents, and retention |
-//! | [`recorder`] | from streams, marks and snapshots to segments |
-//! | [`orders`] | what the operator and the program `kv-backup` say to each other |
+//! | [`stream`] | the protocol for reading a shard's stream from a node |
+//! | [`catalog`] | archive metadata and retention |
+//! | [`recorder`] | building segments from streams, marks and snapshots |
+//! | [`orders`] | the protocol between the operator and `kv-backup` |
 
 pub mod catalog;
 pub mod orders;

@@ -1,10 +1,11 @@
-//! What the operator and the program `kv-backup` say to each other.
+//! The protocol between the operator and `kv-backup`.
 //!
-//! The program starts from a file with [`Settings`], and archives the cluster whether an operator runs or not. On its port the control
-//! user sends `KV BACKUP orders` ([`Orders`]), or `KV BACKUP` to change nothing. The answer is a [`Report`]. Orders say what should be,
-//! so they can be repeated. All three are JSON.
+//! `kv-backup` reads its [`Settings`] from a file and archives the cluster whether or not an operator is
+//! running. The control user sends `KV BACKUP orders` ([`Orders`]) to its port, or just `KV BACKUP` to poll.
+//! The reply is a [`Report`]. Orders describe the desired state, so they are idempotent. All three types are
+//! encoded as JSON.
 //!
-//! For a restore the same port is the source that the masters of the new cluster follow.
+//! During a restore, the new cluster's masters replicate from the same port.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use crate::sites::{LinkSettings, SiteReport};
 use crate::slot::SlotSet;
 use crate::source::Source;
 
-/// The beginning of the name of the Secret in the source of a restore. No real Secret has a colon in its name.
+/// Secret name prefix that marks a source as a restore. Real Secret names cannot contain a colon.
 pub const RESTORE_SECRET: &str = "restore:";
 
 /// Whether a source is `kv-backup`.
@@ -27,13 +28,13 @@ pub fn is_restore(source: &Source) -> bool {
     source.secret.as_ref().is_some_and(|name| name.starts_with(RESTORE_SECRET))
 }
 
-/// The user as which the nodes of a shard log in at the source of a restore.
+/// The user name with which a shard's nodes authenticate to the restore source.
 #[must_use]
 pub fn restore_user(shard: u16) -> String {
     format!("shard-{shard}")
 }
 
-/// Whether this can be the name of a backup. Names of Kubernetes objects can.
+/// Whether `name` is a valid backup name. Kubernetes object names are valid.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     let is_inner = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -46,19 +47,19 @@ pub fn is_name(name: &str) -> bool {
 pub struct Settings {
     /// The name of the cluster.
     pub cluster: String,
-    /// Its UID, as its nodes have it.
+    /// The cluster UID that the nodes are configured with.
     pub uid: ClusterUid,
     /// The address and port to listen on. `[::]:PORT` includes IPv4, and falls back to it.
     pub listen: String,
-    /// Nodes to ask for the map of the cluster, as `HOST:PORT`. A name may have many addresses.
+    /// Seed nodes to query for the cluster map, as `HOST:PORT`. A host name may resolve to several addresses.
     pub nodes: Vec<String>,
     /// The file with the control password. It is read for each connection.
     pub password_file: PathBuf,
-    /// The file of `kv-tls-file`. It is read for each connection, and means plaintext while it is absent or empty.
+    /// Path of the `kv-tls-file`, reread for every connection. If it is missing or empty, plaintext is used.
     pub tls_file: Option<PathBuf>,
-    /// A folder for the files of restores and drills. Its contents are deleted.
+    /// Scratch directory for restores and drills. Its contents are deleted.
     pub scratch: PathBuf,
-    /// The program `kv-node`, for drills.
+    /// Path of the `kv-node` binary, used for drills.
     pub node_program: PathBuf,
     /// `spec.backup`.
     pub backup: Option<BackupSettings>,
@@ -73,71 +74,74 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupSettings {
-    /// Where to.
+    /// The destination store.
     pub store: StoreSettings,
     /// Whether the stream is archived between backups, too.
     pub has_stream: bool,
-    /// For how many milliseconds a time stays restorable.
+    /// Retention period in milliseconds.
     pub retention_ms: u64,
 }
 
-/// What is restored.
+/// What to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoreSettings {
-    /// Where from.
+    /// The store to restore from.
     pub store: StoreSettings,
-    /// Whose backups: `NAME`, or `NAME/UID`.
+    /// The cluster to restore: `NAME` or `NAME/UID`.
     pub cluster: String,
     /// The name of a backup.
     pub backup: Option<String>,
-    /// A time in milliseconds since 1970. Without a backup and a time, the latest moment is restored.
+    /// Target Unix time in milliseconds. If neither this nor `backup` is set, the latest recovery point is
+    /// restored.
     pub time_ms: Option<u64>,
-    /// Patterns of the keys to restore; none for all keys.
+    /// Patterns of the keys to restore. Empty means all keys.
     pub keys: Vec<String>,
 }
 
-/// An object store, and how to get in.
+/// An object store's location and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StoreSettings {
     /// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///FOLDER`.
     pub url: String,
-    /// The URL of the service, if it is not that of the cloud.
+    /// Custom endpoint to use instead of the cloud provider's default.
     pub endpoint: Option<String>,
     /// The region of an S3 bucket.
     pub region: Option<String>,
-    /// A file with the authorities that sign the certificate of the service.
+    /// CA bundle for verifying the endpoint's certificate.
     pub ca_file: Option<PathBuf>,
-    /// The folder of the Secret with the credentials.
+    /// Directory where the credentials Secret is mounted.
     pub credentials_dir: Option<PathBuf>,
-    /// Whether the identity of the pod or machine is used instead.
+    /// Whether to use the workload identity of the pod or host instead of a Secret.
     pub workload_identity: bool,
-    /// The folder of the Secret with the keys for encryption. Its file `key` encrypts, and each of its files decrypts.
+    /// Directory where the encryption Secret is mounted. The file `key` is used for encryption; any of the
+    /// files can be used for decryption.
     pub keys_dir: Option<PathBuf>,
 }
 
-/// What the operator wants at present.
+/// The desired state, as sent by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Orders {
-    /// The names of backups to make, unless they exist. One that fails is tried again while it is named.
+    /// Backups to create if they do not exist. A failed backup is retried for as long as it is listed.
     pub backups: Vec<String>,
-    /// A backup begins at this time, unless there is one of this time or a later one.
+    /// When the next backup is due. Ignored if a backup from this time or later exists.
     pub backup_due_ms: Option<u64>,
-    /// The same for a drill.
+    /// When the next drill is due. Ignored if a drill has run since.
     pub drill_due_ms: Option<u64>,
     /// The restore that is under way.
     pub restore: Option<RestoreOrder>,
 }
 
-/// How far a restore is to go.
+/// The operator's instructions for a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoreOrder {
-    /// The moment that an earlier report named. Without it the moment is only looked for. So all shards get the same one, whatever restarts.
+    /// The recovery point from an earlier report. If `None`, the recovery point is only looked up. Pinning it
+    /// ensures that all shards restore the same point despite restarts.
     pub origin: Option<Origin>,
-    /// The slots of the new shards, by index. Nothing is read while they are not all slots.
+    /// The slots of each new shard, by index. The restore does not start until they cover all slots.
     pub shards: Vec<SlotSet>,
     /// The key groups of the new cluster.
     pub groups: KeyGroups,
@@ -145,38 +149,39 @@ pub struct RestoreOrder {
     pub password: String,
 }
 
-/// A moment in an archive.
+/// Identifies a recovery point in an archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Origin {
-    /// Whose archive: `NAME/UID`.
+    /// The archived cluster, as `NAME/UID`.
     pub cluster: String,
-    /// The time of the moment, in milliseconds since 1970.
+    /// The recovery point, as Unix time in milliseconds.
     pub time_ms: u64,
-    /// The segment that has it.
+    /// The segment that contains the recovery point.
     pub segment: u64,
     /// The key groups that the cluster had.
     #[serde(default, skip_serializing_if = "KeyGroups::is_empty")]
     pub groups: KeyGroups,
 }
 
-/// The state of `kv-backup`. It has no keys, values or passwords.
+/// The status of `kv-backup`. Never contains keys, values or passwords.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
-    /// What the store has; `None` until it was read.
+    /// The archive's contents, or `None` until the store has been read.
     pub archive: Option<Contents>,
-    /// The milliseconds of writes that would be lost with the cluster now; `None` while nothing can be restored.
+    /// How many milliseconds of writes would be lost if the cluster were lost now. `None` if nothing can be
+    /// restored yet.
     pub lag_ms: Option<u64>,
-    /// The backup that is being made, by name.
+    /// Name and progress of the running backup.
     pub running: Option<(String, Progress)>,
-    /// What keeps the archive from being up to date, by the part of the work that fails.
+    /// Problems that keep the archive from being up to date, keyed by the failing component.
     pub problems: BTreeMap<String, Problem>,
-    /// The last drill that has ended.
+    /// The last finished drill.
     pub drill: Option<Drill>,
     /// The restore that is under way.
     pub restore: Option<RestoreReport>,
-    /// The link to the other site; `None` without one, and until the own masters have answered.
+    /// Cross-site replication status. `None` if not configured, or until the local masters have replied.
     pub sites: Option<SiteReport>,
 }
 
@@ -184,30 +189,30 @@ pub struct Report {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Contents {
-    /// The backups, the oldest first.
+    /// The backups, oldest first.
     pub backups: Vec<Manifest>,
-    /// The first and the last time that can be restored, in milliseconds since 1970.
+    /// Start and end of the recovery window, as Unix time in milliseconds.
     pub span: Option<(u64, u64)>,
-    /// The last gaps in the span: times between these cannot be restored.
+    /// The most recent gaps in the recovery window. Times within a gap cannot be restored.
     pub gaps: Vec<(u64, u64)>,
 }
 
-/// How far long work is.
+/// Progress of a backup or restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Progress {
-    /// Bytes of snapshots so far.
+    /// Snapshot bytes processed so far.
     pub done_bytes: u64,
-    /// About how many there are in all.
+    /// Estimated total bytes.
     pub total_bytes: u64,
 }
 
-/// Why something fails.
+/// Describes a failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// One word for programs, such as `StoreRefuses`.
+    /// Machine-readable reason, such as `StoreRefuses`.
     pub reason: String,
-    /// The object, the cause, and what to do.
+    /// What failed, why, and what to do about it.
     pub message: String,
 }
 
@@ -215,26 +220,26 @@ pub struct Problem {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Drill {
-    /// When it began, in milliseconds since 1970.
+    /// Start time, as Unix time in milliseconds.
     pub time_ms: u64,
     /// Why it failed; `None` if it passed.
     pub problem: Option<Problem>,
-    /// When the last drill began that passed.
+    /// Start time of the last successful drill.
     pub passed_ms: Option<u64>,
-    /// The number of keys that this one restored.
+    /// Number of keys that the drill restored.
     pub keys: u64,
 }
 
-/// How far a restore is.
+/// The status of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoreReport {
-    /// The moment that is restored, once it is found.
+    /// The recovery point being restored, once it has been found.
     pub origin: Option<Origin>,
     /// How much of the archive was read.
     pub progress: Progress,
     /// The number of keys that the masters can load, once all are ready.
     pub keys: Option<u64>,
-    /// Why the last try failed. Another one follows.
+    /// Why the last attempt failed. The restore will be retried.
     pub problem: Option<Problem>,
 }

@@ -1,7 +1,8 @@
-//! Turns streams, marks and snapshots into segments. A segment names a moment only if the archive has all that the moment needs.
+//! Builds segments from streams, marks and snapshots. A segment lists a recovery point only if the archive
+//! contains everything needed to restore it.
 //!
-//! A mark or a snapshot may belong to a tail that a failover discards. So each waits until the stream is confirmed up to its offset, in
-//! its own history.
+//! A mark or snapshot may refer to the tail of a stream, which a failover could discard. Each is therefore
+//! held back until the stream is confirmed up to its offset in the same replication history.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +10,8 @@ use super::catalog::{Chunk, Cut, GAP_MS, Index, Latest, Moment, Position, Snapsh
 use super::stream::{Head, Mark, SnapshotStart, is_whole};
 use crate::users::Table;
 
-/// The most moments that wait for snapshots or confirmations, and the most that wait for the store.
+/// Maximum number of recovery points waiting for snapshots or confirmation. The same limit applies to those
+/// waiting for upload.
 const MOST_WAITING: usize = 3600;
 
 /// How many gaps an index lists.
@@ -24,9 +26,9 @@ struct Track {
     position: Position,
     /// Whether a master has confirmed the position. A timeline begins at the end of the stream, which a failover may still discard.
     is_confirmed: bool,
-    /// Earlier histories, and the offsets at which they were left.
+    /// Previous replication IDs, each with the offset up to which it is valid.
     earlier: VecDeque<(String, u64)>,
-    /// The last bytes up to the position, which are in no segment yet.
+    /// Stream data up to `position` that is not yet in a segment.
     bytes: Vec<u8>,
     /// The offset up to which the store has the stream.
     stored: u64,
@@ -51,7 +53,7 @@ impl Track {
         self.position.offset - self.bytes.len() as u64
     }
 
-    /// Whether the stream leads through this offset of this history; `None` if that is not known yet.
+    /// Whether the archived stream includes `offset` of the history `replid`. `None` if not yet known.
     fn passes(&self, replid: &str, offset: u64) -> Option<bool> {
         let is_shared = replid == self.position.replid
             || self.earlier.iter().any(|(earlier, left)| earlier == replid && offset <= *left);
@@ -72,7 +74,7 @@ impl Track {
     }
 }
 
-/// A moment whose cuts lack their snapshots, with the history of each cut.
+/// A pending recovery point whose cuts have no snapshots yet, with each cut's replication ID.
 #[derive(Debug)]
 struct Waiting {
     moment: Moment,
@@ -82,17 +84,17 @@ struct Waiting {
 /// A snapshot that is being stored.
 #[derive(Clone, Debug)]
 pub struct Begun {
-    /// Its description. The caller counts parts and bytes.
+    /// The snapshot's metadata. The caller updates `parts` and `bytes`.
     pub snapshot: Snapshot,
     shard: u16,
     timeline: u64,
     replid: String,
 }
 
-/// What is read from a cluster, until it is in segments.
+/// Buffers the data read from a cluster and assembles it into segments.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    /// The next segment so far.
+    /// Index of the segment being built.
     index: Index,
     /// The bytes of its chunks.
     bytes: Vec<Vec<u8>>,
@@ -101,16 +103,16 @@ pub struct Recorder {
     waiting: VecDeque<Waiting>,
     /// The time of the last mark.
     marked_ms: u64,
-    /// The users, and since when they are so.
+    /// The time of the last change to the ACL users, and the current users.
     users: Option<(u64, Table)>,
-    /// Each shard needs a snapshot of this segment, or of a later one.
+    /// Every shard needs a snapshot that started in this segment or later.
     renewal: u64,
     /// Snapshots of earlier segments may be deleted.
     usable_from: u64,
 }
 
 impl Recorder {
-    /// Goes on after this segment.
+    /// Creates a recorder that resumes after the segment `last`.
     #[must_use]
     pub fn after(last: Index) -> Self {
         let Index { number, latest, gaps, positions, .. } = last;
@@ -123,7 +125,8 @@ impl Recorder {
         }
     }
 
-    /// What to ask the master of a shard for: the history, the offset, and the first offset that the store lacks.
+    /// The arguments for the next read from a shard's master: the replication ID, the offset, and the first
+    /// offset not yet in the store.
     #[must_use]
     pub fn position(&self, shard: u16) -> Option<(&str, u64, u64)> {
         self.tracks
@@ -136,8 +139,8 @@ impl Recorder {
         self.tracks.keys().copied()
     }
 
-    /// Takes in a master's answer to the request for [`Recorder::position`]. Returns true if the stream has a gap. The shard then needs a
-    /// new snapshot.
+    /// Processes a master's reply to a read at [`Recorder::position`]. Returns true if the stream has a gap,
+    /// in which case the shard needs a new snapshot.
     pub fn read(&mut self, shard: u16, head: Head, bytes: &[u8]) -> bool {
         let goes_on = |track: &&mut Track| head.continues(&track.position.replid, track.position.offset);
         let Some(track) = self.tracks.get_mut(&shard).filter(goes_on) else {
@@ -178,8 +181,8 @@ impl Recorder {
         true
     }
 
-    /// Takes in marks that all held at the same instant. Returns whether they can become a moment: they must be of all slots, of histories
-    /// that are followed, and later than the last ones.
+    /// Records marks taken at the same instant. Returns whether they can become a recovery point: they must
+    /// cover all slots, match the tracked replication IDs, and be later than the previous marks.
     pub fn mark(&mut self, time_ms: u64, marks: &[(u16, Mark)]) -> bool {
         let is_fit = time_ms > self.marked_ms && is_whole(marks) && self.index.moments.len() < MOST_WAITING;
         let Some(waiting) = self.waiting_for(time_ms, marks).filter(|_| is_fit) else {
@@ -214,13 +217,14 @@ impl Recorder {
         Some(Waiting { moment, replids })
     }
 
-    /// The time of the last marks that were taken in.
+    /// The time of the last accepted marks.
     #[must_use]
     pub fn marked_ms(&self) -> u64 {
         self.marked_ms
     }
 
-    /// Takes in that the clock was set back. Later moments get snapshots of their own, so that times rise between two backups.
+    /// Handles the clock being set back. Later recovery points get new snapshots, so that timestamps always
+    /// increase between two backups.
     pub fn set_clock_back(&mut self) {
         self.waiting.clear();
         self.marked_ms = 0;
@@ -229,19 +233,20 @@ impl Recorder {
         }
     }
 
-    /// Takes in the users that the cluster has from this time on.
+    /// Records the cluster's ACL users as of `time_ms`.
     pub fn set_users(&mut self, time_ms: u64, users: Table) {
         self.users = Some((time_ms, users));
         self.index.users.clone_from(&self.users);
     }
 
-    /// Asks for new snapshots of all shards. A moment is a backup if its [`Moment::first_segment`] is at least the number returned.
+    /// Requests new snapshots of all shards. A recovery point completes the backup if its
+    /// [`Moment::first_segment`] is at least the returned number.
     pub fn renew_snapshots(&mut self) -> u64 {
         self.renewal = self.index.number;
         self.renewal
     }
 
-    /// Whether a snapshot of this shard should begin, unless one is being stored.
+    /// Whether the shard needs a new snapshot. Does not account for uploads in progress.
     #[must_use]
     pub fn needs_snapshot(&self, shard: u16) -> bool {
         self.tracks.get(&shard).is_some_and(|track| {
@@ -250,7 +255,8 @@ impl Recorder {
         })
     }
 
-    /// Takes in that a node has begun a snapshot. `None` if the stream cannot follow it, as with a replica that lags.
+    /// Registers a snapshot that a node has started. Returns `None` if the recorded stream cannot continue
+    /// from it, for example because the replica lags.
     pub fn begin_snapshot(&mut self, shard: u16, start: SnapshotStart) -> Option<Begun> {
         let SnapshotStart { id, replid, offset, db, databases, .. } = start;
         let track = self.tracks.get(&shard)?;
@@ -262,7 +268,7 @@ impl Recorder {
         })
     }
 
-    /// Takes in that the store has all parts of a snapshot.
+    /// Records that all parts of a snapshot have been uploaded.
     pub fn end_snapshot(&mut self, begun: Begun) {
         let Begun { snapshot, shard, timeline, replid } = begun;
         if snapshot.segment < self.usable_from {
@@ -275,7 +281,7 @@ impl Recorder {
         }
     }
 
-    /// Moves the moments that have all they need into the next segment, and drops those that never will.
+    /// Moves complete recovery points into the next segment, and drops those that can never be completed.
     fn complete_moments(&mut self) {
         while let Some(waiting) = self.waiting.front() {
             let cuts = waiting.moment.cuts.iter().zip(&waiting.replids);
@@ -311,8 +317,9 @@ impl Recorder {
         (!snapshots.is_empty()).then(|| snapshots.iter().rfind(|one| one.offset <= cut.offset).cloned())
     }
 
-    /// No later moment needs an earlier segment than the last one does, so retention can go by backups. This concerns shards that had no
-    /// slots at that moment.
+    /// Ensures that no future recovery point depends on an earlier segment than the latest one does, so that
+    /// retention only has to consider backups. Affects shards that owned no slots at the latest recovery
+    /// point.
     fn forget_snapshots_before(&mut self, segment: u64) {
         for track in self.tracks.values_mut() {
             track.position.snapshots.retain(|snapshot| snapshot.segment >= segment);
@@ -332,19 +339,20 @@ impl Recorder {
         moments.push(moment);
     }
 
-    /// The moments that the next segment has so far.
+    /// The recovery points in the segment being built.
     #[must_use]
     pub fn moments(&self) -> &[Moment] {
         &self.index.moments
     }
 
-    /// How many bytes of streams are in no segment yet.
+    /// Number of stream bytes not yet sealed in a segment.
     #[must_use]
     pub fn unsealed_bytes(&self) -> usize {
         self.bytes.iter().chain(self.tracks.values().map(|track| &track.bytes)).map(Vec::len).sum()
     }
 
-    /// Ends a segment, and returns it with the bytes of its chunks. The caller stores it before any later one.
+    /// Finishes the current segment and returns its index and chunk data. The caller must upload segments in
+    /// order.
     pub fn seal(&mut self) -> (Index, Vec<Vec<u8>>) {
         let Index { number, latest, gaps, .. } = &self.index;
         let next = Index { number: number + 1, latest: *latest, gaps: gaps.clone(), ..Index::default() };
@@ -360,7 +368,7 @@ impl Recorder {
         (index, all)
     }
 
-    /// Takes in that the store has this segment.
+    /// Records that a segment has been uploaded.
     pub fn stored(&mut self, index: &Index) {
         for (shard, track) in &mut self.tracks {
             let same = index.positions.get(shard).filter(|stored| stored.timeline == track.position.timeline);

@@ -1,16 +1,17 @@
-//! The protocol by which a program reads the stream of a shard without being a replica. The reader asks, so a slow one delays nothing.
+//! The protocol for reading a shard's replication stream without being a replica. It is pull-based, so a slow
+//! reader delays nothing.
 //!
-//! | request | answer |
+//! | request | reply |
 //! |---|---|
 //! | `KV STREAM MAP uid` | the [`ClusterMap`](crate::shard::ClusterMap) |
-//! | `KV STREAM READ uid shard replid offset kept` | a [`Head`], and confirmed bytes from `offset` on. The master keeps the stream from `kept` on for a while |
-//! | `KV STREAM MARK uid shard id milliseconds` | a [`Mark`]. The master holds writes until the release, but no longer than this |
-//! | `KV STREAM RELEASE uid shard id` | 1 if the data is still as at the mark with this id, and otherwise 0 |
+//! | `KV STREAM READ uid shard replid offset kept` | a [`Head`], and confirmed bytes starting at `offset`. The master retains the stream from `kept` for a while |
+//! | `KV STREAM MARK uid shard id milliseconds` | a [`Mark`]. The master pauses writes until `RELEASE` or the timeout |
+//! | `KV STREAM RELEASE uid shard id` | 1 if the data is unchanged since the mark `id`, otherwise 0 |
 //! | `KV STREAM SNAPSHOT uid shard` | a [`SnapshotStart`] |
-//! | `KV STREAM NEXT uid shard id` | 1 after the last bytes of this snapshot and otherwise 0, and its next bytes |
-//! | `KV STREAM CANCEL uid shard id` | `OK`. The node gives this snapshot up |
+//! | `KV STREAM NEXT uid shard id` | a flag (1 for the last piece, otherwise 0), and the next piece of the snapshot |
+//! | `KV STREAM CANCEL uid shard id` | `OK`. The node abandons the snapshot |
 //!
-//! Any node with the shard's data makes snapshots. Only a master with its lease answers the other requests.
+//! Any node with the shard's data can serve snapshots. The other requests need a master that holds its lease.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,32 +19,33 @@ use crate::id::Epoch;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
-/// The longest time for which a mark holds writes, in milliseconds.
+/// Maximum time for which a mark pauses writes, in milliseconds.
 pub const LONGEST_HOLD_MS: u64 = 1000;
 
-/// A replica that has been silent for so many milliseconds is not waited for, except under `Quorum`.
+/// The master stops waiting for a replica that has been unresponsive for this many milliseconds, except under
+/// `Quorum`.
 pub const ABSENT_MS: u64 = 10_000;
 
 /// The state of a master's stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Head {
-    /// The epoch under which the master leads.
+    /// The master's epoch.
     pub epoch: Epoch,
-    /// The id of its history.
+    /// The replication ID.
     pub replid: String,
-    /// The history that this one continues, and the offset up to which both are equal.
+    /// The previous replication ID, and the offset up to which both histories are identical.
     pub previous: Option<(String, u64)>,
-    /// The first offset that it still has.
+    /// The oldest offset still available.
     pub start: u64,
     /// The length of the stream.
     pub end: u64,
-    /// The offset up to which a failover keeps the stream.
+    /// The offset up to which the stream would survive a failover.
     pub confirmed: u64,
 }
 
 impl Head {
-    /// Whether a reader that has the history `replid` up to `offset` can go on here without a gap.
+    /// Whether a reader at `offset` of the history `replid` can resume from this master without a gap.
     #[must_use]
     pub fn continues(&self, replid: &str, offset: u64) -> bool {
         let shared = match &self.previous {
@@ -55,10 +57,11 @@ impl Head {
     }
 }
 
-/// The offset up to which a majority of `members` has a stream that ends at `end`. `acked` are the offsets of the replicas that the master
-/// feeds, and that are not absent. If these are too few, all of them must have it.
+/// Returns the offset that a majority of `members` has reached in a stream that ends at `end`. `acked` holds
+/// the offsets of the master's responsive replicas. If there are too few for a majority, the lowest is used.
 ///
-/// Without any, the master's word counts once it has been alone for [`ABSENT_MS`]. It still has its lease, so it was not replaced.
+/// If there are none, the master's own offset counts once it has been alone for [`ABSENT_MS`]. It still holds
+/// its lease, so it has not been replaced.
 #[must_use]
 pub fn confirmed(members: usize, end: u64, mut acked: Vec<u64>, alone_ms: u64) -> u64 {
     acked.sort_unstable_by(|a, b| b.cmp(a));
@@ -74,25 +77,26 @@ pub fn confirmed(members: usize, end: u64, mut acked: Vec<u64>, alone_ms: u64) -
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Mark {
-    /// The id of the master's history.
+    /// The master's replication ID.
     pub replid: String,
     /// The length of its stream.
     pub offset: u64,
-    /// The offset after the last change of data.
+    /// The offset after the last command that modified data.
     pub data_offset: u64,
     /// The slots of the shard.
     pub slots: SlotSet,
-    /// The number of keys, including those that have expired, and those of other slots.
+    /// Number of keys, including expired keys and keys in slots that the shard does not own.
     pub keys: u64,
-    /// Whether any field of a hash expires.
+    /// Whether any hash field has a TTL.
     pub has_expiring_fields: bool,
     /// The key groups.
     pub groups: KeyGroups,
-    /// The digest of the table of users.
+    /// Digest of the user table.
     pub users_digest: String,
 }
 
-/// Whether these marks have each slot once, by the same key groups. They do not while slots are between two shards.
+/// Whether the marks cover every slot exactly once and agree on the key groups. False while slots are being
+/// handed over between shards.
 #[must_use]
 pub fn is_whole(marks: &[(u16, Mark)]) -> bool {
     let marks = || marks.iter().map(|(_, mark)| mark);
@@ -106,17 +110,17 @@ pub fn is_whole(marks: &[(u16, Mark)]) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotStart {
-    /// The id by which its bytes are asked for. No other snapshot has it.
+    /// Unique ID, used to request the snapshot's data.
     pub id: String,
-    /// The history of its data.
+    /// The snapshot's replication ID.
     pub replid: String,
-    /// The offset of its data.
+    /// The snapshot's replication offset.
     pub offset: u64,
-    /// The database that the stream has selected there.
+    /// The database selected in the stream at that offset.
     pub db: usize,
     /// How many databases the node has.
     pub databases: usize,
-    /// How many bytes the data take in memory.
+    /// Memory used by the data, in bytes.
     pub memory: u64,
 }
 

@@ -1,15 +1,15 @@
-//! Errors in directives, and where these were written.
+//! Directive errors and their source locations.
 
 use std::fmt;
 
-/// A directive that is refused.
+/// An invalid directive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct DirectiveError {
     /// Where it was written.
     pub place: Place,
     /// Its name as it was written; empty if there was none.
     pub name: String,
-    /// Why it is refused.
+    /// Why it was rejected.
     pub problem: Problem,
 }
 
@@ -39,22 +39,22 @@ pub enum Place {
     File {
         /// Name of the file.
         file: String,
-        /// Number of the line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// In a flag of the command line.
+    /// In a command-line flag.
     Flag,
     /// In a KvCluster's `spec.config`.
     Spec,
 }
 
-/// Why a directive is refused.
+/// Why a directive was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// There is no such directive.
-    #[error("is no directive{}", .suggestion.map(|near| format!("; did you mean '{near}'?")).unwrap_or_default())]
+    #[error("is not a known directive{}", .suggestion.map(|near| format!("; did you mean '{near}'?")).unwrap_or_default())]
     Unknown {
-        /// The nearest name, if one is near.
+        /// The most similar directive name, if any is close enough.
         suggestion: Option<&'static str>,
     },
     /// Only the operator may set it.
@@ -63,39 +63,40 @@ pub enum Problem {
     /// It has too few or too many arguments.
     #[error("takes {wanted}; got {got} arguments")]
     WrongNumberOfArguments {
-        /// The arguments that it takes.
+        /// Description of the expected arguments.
         wanted: &'static str,
-        /// The number of arguments that it got.
+        /// The number of arguments given.
         got: usize,
     },
-    /// The value is not of the directive's kind.
+    /// The value is invalid for the directive's type.
     #[error("must be {wanted}; got {got:?}")]
     BadValue {
-        /// The values that it takes.
+        /// Description of the valid values.
         wanted: String,
-        /// The value that it got.
+        /// The value given.
         got: String,
     },
     /// A quote is open at the end of the line.
     #[error("unbalanced quotes")]
     UnbalancedQuotes,
-    /// The node does not support it, and would not be the server that the file describes.
+    /// The directive is unsupported, and ignoring it would make the node behave differently from what the
+    /// file describes.
     #[error("is not supported; {instead}")]
     Refused {
         /// Advice for the user.
         instead: &'static str,
     },
-    /// A rule of an ACL user is refused. The text contains no password.
+    /// An ACL rule is invalid. The message never contains a password.
     #[error("{0}")]
     Rule(String),
     /// The text is not UTF-8.
     #[error("the text is not UTF-8; save the file as UTF-8")]
     NotUtf8,
-    /// The superfluous arguments begin with `#`.
+    /// The directive is followed by a `#` comment on the same line.
     #[error("a comment needs a line of its own, as in Redis")]
     CommentBehind,
-    /// The command line has another word in the place of a flag.
-    #[error("a flag starts with --, such as --port 6379")]
+    /// The command line has a plain argument where a flag was expected.
+    #[error("expected a flag that starts with --, such as --port 6379")]
     NotAFlag,
 }
 

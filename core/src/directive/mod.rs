@@ -1,7 +1,8 @@
-//! The directives of a node. One table has the name, kind and default of each, and says who may set it.
+//! Node configuration directives. A single table defines each directive's name, type and default, and who may
+//! set it.
 //!
-//! With this table the node parses its files, its flags and `CONFIG SET`, and the operator validates `spec.config`. This
-//! module only parses texts; callers read the files.
+//! The node uses the table to parse its files, flags and `CONFIG SET`, and the operator uses it to validate
+//! `spec.config`. This module only parses text; callers read the files.
 
 mod error;
 mod reference;
@@ -40,20 +41,20 @@ pub struct Directive {
     pub set_by: SetBy,
     /// Whether it has an effect.
     pub effect: Effect,
-    /// Its effect, in one sentence.
+    /// Short description for the reference page.
     pub help: &'static str,
 }
 
-/// The values that a directive takes.
+/// The type of a directive's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `yes` or `no`.
     Bool,
-    /// A whole number within bounds.
+    /// An integer in a range.
     Integer {
-        /// The lowest number.
+        /// Inclusive minimum.
         min: i64,
-        /// The highest number.
+        /// Inclusive maximum.
         max: i64,
     },
     /// A number of bytes: `100`, `1k` (1000), `1kb` (1024), `m`, `mb`, `g`, `gb`.
@@ -62,36 +63,35 @@ pub enum Kind {
     MemoryFrom(u64),
     /// A number of bytes, or a percentage of `maxmemory` such as `5%`.
     MemoryOrPercent,
-    /// A number above 0 and below 1, such as `0.01`. Its value is the text.
+    /// A number strictly between 0 and 1, such as `0.01`. Stored as text.
     Fraction,
-    /// One word of a list. Case does not matter.
+    /// One of the listed words, case-insensitive.
     Enum(&'static [&'static str]),
-    /// One or more words of a list. Case does not matter.
+    /// One or more of the listed words, case-insensitive.
     SomeOf(&'static [&'static str]),
-    /// A text.
+    /// A string.
     Text,
-    /// An IP address or a host name; an empty text for none.
+    /// An IP address, a host name, or an empty string.
     Host,
-    /// The name of a file or folder, without a path, so that it stays in its folder.
+    /// A file or directory name without a path, so that it cannot escape its parent directory.
     FileName,
-    /// A text that must not be shown.
+    /// A string that must not be displayed.
     Secret,
     /// Any number of words.
     Words,
     /// `HOST PORT`, or `no one`.
     HostPort,
-    /// Pairs of seconds and changes; an empty text for none.
+    /// Pairs of seconds and changes, or an empty string.
     SavePoints,
     /// Groups of class, hard limit, soft limit and soft seconds.
     OutputLimits,
     /// The letters of `notify-keyspace-events`.
     EventFlags,
-    /// Words on a line. There may be several lines, and all of them count (`rename-command`). `CONFIG GET` does not show
-    /// them.
+    /// A repeatable directive such as `rename-command`, where every line applies. Not shown by `CONFIG GET`.
     Lines {
-        /// The lowest number of words on a line.
+        /// Minimum number of words per line.
         min: usize,
-        /// The highest number of words on a line.
+        /// Maximum number of words per line.
         max: usize,
         /// The meaning of the words, for error messages: `a command and its new name`.
         words: &'static str,
@@ -101,9 +101,9 @@ pub enum Kind {
 /// Whether a running node can change a directive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Yes, by `CONFIG SET`.
+    /// Can be changed with `CONFIG SET`.
     Live,
-    /// No, only a restart does.
+    /// Requires a restart.
     Restart,
 }
 
@@ -112,7 +112,7 @@ pub enum Change {
 pub enum SetBy {
     /// Users may set it in a KvCluster's `spec.config`.
     User,
-    /// Only the operator sets it. On a node without an operator, its user does.
+    /// Only the operator may set it. On an unmanaged node, the user may.
     Operator,
 }
 
@@ -123,19 +123,19 @@ pub enum Effect {
     Full,
     /// It has no effect. It is accepted and shown, so that existing files load.
     None,
-    /// Only its default is accepted. With another value, the node would not be the server that the file describes. The text
-    /// advises the user.
+    /// Only the default is accepted, because the node cannot honour any other value. The string tells the
+    /// user what to do instead.
     Refused(&'static str),
 }
 
-/// The directive of this name or alias, in any case.
+/// Looks up a directive by name or alias, ignoring case.
 #[must_use]
 pub fn lookup(name: &str) -> Option<&'static Directive> {
     let is = |other: &&str| other.eq_ignore_ascii_case(name);
     DIRECTIVES.iter().find(|directive| is(&directive.name) || directive.aliases.iter().any(is))
 }
 
-/// The directive of this name, or an error with the nearest name if one is near.
+/// Looks up a directive. The error suggests a similar name if there is one.
 pub(crate) fn find(name: &str) -> Result<&'static Directive, Problem> {
     lookup(name).ok_or_else(|| Problem::Unknown { suggestion: nearest(&name.to_ascii_lowercase()) })
 }
@@ -171,7 +171,7 @@ fn check_spec_directive(name: &str, text: &str) -> Result<(), Problem> {
     }
     let is_score = |word: &String| word.parse().is_ok_and(|score: i32| (-2000..=2000).contains(&score));
     match syntax::accepted(directive, syntax::parse_text(directive, text)?)? {
-        // A node would refuse it, and with it all other directives of the spec.
+        // A node would reject this value, and all other directives in the spec along with it.
         Value::Words(words)
             if directive.name == "oom-score-adj-values"
                 && (words.len() != 3 || !words.iter().all(is_score)) =>
@@ -189,7 +189,7 @@ pub fn is_fixed(name: &str) -> bool {
         .is_some_and(|directive| directive.change == Change::Restart && directive.set_by == SetBy::User)
 }
 
-/// Directives that a KvCluster may have for compatibility. Its nodes do not get them.
+/// Directives that a KvCluster accepts for compatibility but does not pass to its nodes.
 const LEFT_OUT: [&str; 1] = ["unixsocket"];
 
 /// The names in a KvCluster's `spec.config` that have no effect, for a warning.

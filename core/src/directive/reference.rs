@@ -1,4 +1,4 @@
-//! The page of all directives, made from the table.
+//! Generates the directive reference page from the table.
 
 use std::fmt::Write as _;
 
@@ -7,22 +7,26 @@ use super::{Change, DIRECTIVES, Directive, Effect};
 const TITLE: &str = "\
 # Directives
 
-All directives of a node; [configuration.md](configuration.md) says where they are written. This page is made from the
-program's own table: `make directives`.
+This page lists all node configuration directives. See [configuration.md](configuration.md) for how to set them.
+It is generated from the source by `make directives`.
 ";
 
 type Wanted = fn(Effect) -> bool;
 
 const PARTS: [(&str, &str, Wanted); 3] = [
-    ("With an effect", "*Live*: `CONFIG SET` changes it on a running node.", |effect| effect == Effect::Full),
+    ("Supported", "*Live* directives can be changed on a running node with `CONFIG SET`.", |effect| {
+        effect == Effect::Full
+    }),
     (
-        "Accepted only",
-        "Files that have them load, and a node that is given another value than the default names them in its log when it starts.",
+        "Accepted but ignored",
+        "These directives are accepted so that existing configuration files load, but have no effect. At \
+         startup, a node logs those that are set to a non-default value.",
         |effect| effect == Effect::None,
     ),
     (
         "Refused",
-        "Only the default is accepted: with any other value a node does not start, and says what to do.",
+        "Only the default value is accepted. With any other value, the node fails to start and explains \
+         what to do.",
         |effect| matches!(effect, Effect::Refused(_)),
     ),
 ];
@@ -33,8 +37,10 @@ pub fn reference() -> String {
     let mut text = TITLE.to_owned();
     for (title, what, wanted) in PARTS {
         // Writing to a String cannot fail.
-        let _ =
-            write!(text, "\n## {title}\n\n{what}\n\n| directive | default | live | |\n|---|---|---|---|\n");
+        let _ = write!(
+            text,
+            "\n## {title}\n\n{what}\n\n| directive | default | live | description |\n|---|---|---|---|\n"
+        );
         for directive in DIRECTIVES.iter().filter(|directive| wanted(directive.effect)) {
             text.push_str(&row(directive));
         }

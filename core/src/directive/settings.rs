@@ -1,4 +1,4 @@
-//! The values of all directives at a time.
+//! The current values of all directives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +19,10 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Takes the settings of a file and of flags, in order.
+    /// Applies settings from a file or flags, in order.
     ///
-    /// The first `save` replaces the defaults, and further ones are added, until an empty one removes all. All lines of
-    /// [`Kind::Lines`](super::Kind::Lines) count.
+    /// The first `save` replaces the defaults, later ones add to it, and an empty one clears the list.
+    /// Directives of type [`Kind::Lines`](super::Kind::Lines) accumulate.
     pub fn load<'a>(&mut self, settings: impl IntoIterator<Item = &'a Setting>) {
         let mut seen = BTreeSet::new();
         for Setting { directive, value, .. } in settings {
@@ -53,14 +53,13 @@ impl Settings {
         self.0.get(lookup(name)?.name)
     }
 
-    /// The value of a directive with `yes` or `no`; `false` if there is no such directive.
+    /// The value of a boolean directive, or `false` if there is no such directive.
     #[must_use]
     pub fn bool(&self, name: &str) -> bool {
         matches!(self.get(name), Some(Value::Bool(true)))
     }
 
-    /// The value of a directive with a number or a number of bytes; 0 if there is no such directive, or if the number is
-    /// negative.
+    /// The value of an integer or size directive. Returns 0 if it is negative or there is no such directive.
     #[must_use]
     pub fn number(&self, name: &str) -> u64 {
         match self.get(name) {
@@ -79,7 +78,7 @@ impl Settings {
         }
     }
 
-    /// The limits of a class of clients (`normal`, `slave` or `pubsub`); no limits if none are set.
+    /// The output buffer limits for a client class (`normal`, `slave` or `pubsub`). Unlimited if not set.
     #[must_use]
     pub fn output_limit(&self, class: &'static str) -> OutputLimit {
         let limits = match self.get("client-output-buffer-limit") {
@@ -90,14 +89,14 @@ impl Settings {
         found.unwrap_or(OutputLimit { class, hard: 0, soft: 0, seconds: 0 })
     }
 
-    /// Names of the directives without effect whose values are not the defaults.
+    /// Names of the ignored directives that are set to a non-default value.
     pub fn without_effect(&self) -> impl Iterator<Item = &'static str> {
         let idle = DIRECTIVES.iter().filter(|one| one.effect == Effect::None);
         idle.filter(|one| self.0.get(one.name) != syntax::parse_text(one, one.default).ok().as_ref())
             .map(|one| one.name)
     }
 
-    /// The value of a directive with a text or a choice; empty if there is no such directive.
+    /// The value of a string or enum directive. Empty if there is no such directive.
     #[must_use]
     pub fn text(&self, name: &str) -> &str {
         match self.get(name) {
@@ -107,7 +106,7 @@ impl Settings {
         }
     }
 
-    /// The lines of a directive that may have several; none if there is no such directive.
+    /// The lines of a repeatable directive. Empty if there is no such directive.
     #[must_use]
     pub fn lines(&self, name: &str) -> &[Vec<String>] {
         if let Some(Value::Lines(lines)) = self.get(name) { lines } else { &[] }

@@ -1,7 +1,8 @@
-//! The directives that clients have set through a proxy. They hold for all nodes of a cluster, also for those that come later.
+//! Directives that clients have set through a proxy. They apply to all nodes of the cluster, including nodes
+//! added later.
 //!
-//! Each change gets a stamp above the one before. Where two tables meet, the newer stamp counts for each directive, so all nodes
-//! reach the same values in whatever order they hear of changes.
+//! Each change gets a higher timestamp than the previous one. Tables are merged per directive with
+//! last-writer-wins, so all nodes converge regardless of the order in which they receive changes.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +12,30 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedDirectives(BTreeMap<String, Stamped>);
 
-/// Of two values with the same stamp, all nodes choose the same one.
+/// A timestamped value. Ties are broken by value, so that all nodes pick the same one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Stamped {
-    /// In milliseconds since 1970, but always above the stamp before.
+    /// Unix time in milliseconds, adjusted to be greater than the previous timestamp.
     stamp: u64,
-    /// `None` once the value has ended. The entry stays, so that no older table brings the value back.
+    /// `None` is a tombstone, which keeps an older table from resurrecting the value.
     value: Option<String>,
 }
 
 impl SharedDirectives {
-    /// Notes that a client has set a directive.
+    /// Records that a client has set a directive.
     pub fn set(&mut self, name: &str, value: &str, now_ms: u64) {
         let stamp = self.0.get(name).map_or(now_ms, |before| now_ms.max(before.stamp.saturating_add(1)));
         self.0.insert(name.to_owned(), Stamped { stamp, value: Some(value.to_owned()) });
     }
 
-    /// Ends the value of a directive, if it has one. All nodes that end the same value give the same stamp.
+    /// Unsets a directive if it is set. All nodes that unset the same value produce the same timestamp.
     pub fn unset(&mut self, name: &str) {
         if let Some(entry) = self.0.get_mut(name).filter(|entry| entry.value.is_some()) {
             *entry = Stamped { stamp: entry.stamp.saturating_add(1), value: None };
         }
     }
 
-    /// Takes over what is newer in another table. Returns the part of it that was newer.
+    /// Merges the newer entries of `other` into this table, and returns them.
     pub fn merge(&mut self, other: Self) -> Self {
         let mut newer = other.0;
         newer.retain(|name, new| self.0.get(name).is_none_or(|old| *old < *new));

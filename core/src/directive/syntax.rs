@@ -112,9 +112,10 @@ fn split_text(text: impl AsRef<[u8]>) -> Result<Vec<String>, Problem> {
         .collect()
 }
 
-/// Parses the value of `directive` as it stands in a file, after the name.
+/// Parses the text that follows the name of `directive` in a file.
 ///
-/// An empty text is a valid value for some directives. If a directive may have several lines, `text` has all of them.
+/// An empty string is valid for some directives. For a repeatable directive, `text` contains all of its
+/// lines.
 pub(super) fn parse_text(directive: &Directive, text: &str) -> Result<Value, Problem> {
     if matches!(directive.kind, Kind::Lines { .. }) {
         let mut all = Vec::new();
@@ -132,7 +133,7 @@ pub(super) fn parse_text(directive: &Directive, text: &str) -> Result<Value, Pro
     parse_value(directive, if args.is_empty() { &[""] } else { &args })
 }
 
-/// The value, unless the directive accepts only its default.
+/// Rejects a non-default value for a directive that accepts only its default.
 pub(super) fn accepted(directive: &Directive, value: Value) -> Result<Value, Problem> {
     match directive.effect {
         Effect::Refused(instead) if parse_text(directive, directive.default).as_ref() != Ok(&value) => {
@@ -175,10 +176,10 @@ pub fn parse_file(text: impl AsRef<[u8]>, file: &str) -> Result<Vec<Setting>, Di
     Ok(settings)
 }
 
-/// Parses the flags of a command line: `--name value value --other value`, or `"--name value"` in one word.
+/// Parses command-line flags: `--name value value --other value`, or `"--name value"` as a single argument.
 ///
-/// A flag with `yes` or `no` may stand alone, which means `yes`. Other flags take the next word as a value even if it looks
-/// like a flag.
+/// A boolean flag without a value means `yes`. Other flags take the next argument as their value even if it
+/// looks like a flag.
 ///
 /// # Errors
 /// The first problem, with the name of the flag.
@@ -211,8 +212,8 @@ pub fn parse_flags<S: AsRef<str>>(argv: &[S]) -> Result<Vec<Setting>, DirectiveE
 fn setting(place: Place, name: &str, args: &[String]) -> Result<Setting, DirectiveError> {
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let parsed = find(name).and_then(|directive| {
-        // In Redis, a bare `save` removes all save points. Directives with several lines have their own message about
-        // missing words.
+        // As in Redis, a bare `save` removes all save points. Repeatable directives report missing arguments
+        // themselves.
         if args.is_empty() && !matches!(directive.kind, Kind::SavePoints | Kind::Lines { .. }) {
             return Err(Problem::WrongNumberOfArguments { wanted: "at least one argument", got: 0 });
         }

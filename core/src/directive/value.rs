@@ -1,35 +1,35 @@
-//! Values of directives: how they are parsed, and the text that `CONFIG GET` shows.
+//! Parses directive values and formats them for `CONFIG GET`.
 
 use std::fmt;
 
 use super::{Directive, Kind, Problem};
 use crate::host::is_host;
 
-/// A value of a directive.
+/// A directive's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Of [`Kind::Bool`].
+    /// For [`Kind::Bool`].
     Bool(bool),
-    /// Of [`Kind::Integer`].
+    /// For [`Kind::Integer`].
     Integer(i64),
-    /// Of [`Kind::Memory`], [`Kind::MemoryFrom`] and [`Kind::MemoryOrPercent`].
+    /// For [`Kind::Memory`], [`Kind::MemoryFrom`] and [`Kind::MemoryOrPercent`].
     Bytes(u64),
-    /// Of [`Kind::MemoryOrPercent`].
+    /// For [`Kind::MemoryOrPercent`].
     Percent(u8),
-    /// Of [`Kind::Enum`].
+    /// For [`Kind::Enum`].
     Choice(&'static str),
-    /// Of [`Kind::Text`], [`Kind::Host`], [`Kind::FileName`], [`Kind::Secret`], [`Kind::Fraction`] and
+    /// For [`Kind::Text`], [`Kind::Host`], [`Kind::FileName`], [`Kind::Secret`], [`Kind::Fraction`] and
     /// [`Kind::EventFlags`].
     Text(String),
-    /// Of [`Kind::Words`] and [`Kind::SomeOf`].
+    /// For [`Kind::Words`] and [`Kind::SomeOf`].
     Words(Vec<String>),
-    /// Of [`Kind::HostPort`]; `None` for `no one`.
+    /// For [`Kind::HostPort`]. `None` means `no one`.
     HostPort(Option<(String, u16)>),
-    /// Of [`Kind::SavePoints`].
+    /// For [`Kind::SavePoints`].
     SavePoints(Vec<SavePoint>),
-    /// Of [`Kind::OutputLimits`].
+    /// For [`Kind::OutputLimits`].
     OutputLimits(Vec<OutputLimit>),
-    /// Of [`Kind::Lines`]: the words of each line.
+    /// For [`Kind::Lines`]: the words of each line.
     Lines(Vec<Vec<String>>),
 }
 
@@ -42,16 +42,16 @@ pub struct SavePoint {
     pub changes: u64,
 }
 
-/// Limits of the output that is buffered for a client.
+/// Output buffer limits for a client class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimit {
     /// `normal`, `slave` or `pubsub`.
     pub class: &'static str,
-    /// Bytes at which the client is closed at once; 0 for no limit.
+    /// Size at which the client is disconnected immediately; 0 for no limit.
     pub hard: u64,
-    /// Bytes at which the client is closed if it stays above them for `seconds`; 0 for no limit.
+    /// The client is disconnected if its buffer stays above this size for `seconds`; 0 for no limit.
     pub soft: u64,
-    /// For how long the client may be above the soft limit.
+    /// How long the buffer may exceed the soft limit.
     pub seconds: u64,
 }
 
@@ -82,12 +82,12 @@ impl fmt::Display for Value {
     }
 }
 
-/// Words as they are written in a file.
+/// Formats arguments for a configuration file.
 pub(super) fn quoted_words(words: &[String]) -> String {
     words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// A text as a single word of a line, in quotes if necessary.
+/// Formats a string as a single argument, quoting it if necessary.
 pub(super) fn quoted(text: &str) -> String {
     let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !['"', '\'', '\\'].contains(&c);
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -103,11 +103,11 @@ pub(super) fn quoted(text: &str) -> String {
     format!("\"{}\"", escaped.collect::<String>())
 }
 
-/// Parses the arguments of `directive`. If a directive has several arguments, they may also come in one text (`CONFIG SET
-/// save "900 1"`).
+/// Parses the arguments of `directive`. Multiple arguments may also be passed as one string
+/// (`CONFIG SET save "900 1"`).
 ///
 /// # Errors
-/// If the arguments do not fit the kind of the directive.
+/// If the arguments are invalid for the directive's type.
 pub fn parse_value(directive: &Directive, args: &[&str]) -> Result<Value, Problem> {
     match directive.kind {
         Kind::Words => Ok(Value::Words(words(args).map(str::to_owned).collect())),
@@ -192,7 +192,7 @@ fn single(kind: Kind, arg: &str) -> Result<Value, Problem> {
 fn some_of(choices: &[&str], words: &[&str]) -> Result<Value, Problem> {
     let is_known = |word: &&str| choices.iter().any(|choice| choice.eq_ignore_ascii_case(word));
     if words.is_empty() || !words.iter().all(is_known) {
-        return Err(Problem::bad_value(format!("some of {}", choices.join(", ")), &words.join(" ")));
+        return Err(Problem::bad_value(format!("one or more of {}", choices.join(", ")), &words.join(" ")));
     }
     let named = choices.iter().filter(|choice| words.iter().any(|word| word.eq_ignore_ascii_case(choice)));
     Ok(Value::Words(named.map(|&choice| choice.to_owned()).collect()))
@@ -268,7 +268,7 @@ fn host_port(words: &[&str]) -> Result<Value, Problem> {
 fn save_points(words: &[&str]) -> Result<Value, Problem> {
     if !words.len().is_multiple_of(2) {
         return Err(Problem::WrongNumberOfArguments {
-            wanted: "pairs of seconds and changes, or an empty text",
+            wanted: "pairs of seconds and changes, or an empty string",
             got: words.len(),
         });
     }

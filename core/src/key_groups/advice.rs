@@ -1,6 +1,6 @@
-//! Finds the key groups that would let clients go on combining their keys.
+//! Suggests key groups that would keep clients' multi-key requests working across shards.
 //!
-//! Keys may hold secrets, so only their prefixes are ever shown.
+//! Keys may contain secrets, so only their prefixes are ever shown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,35 +9,36 @@ use serde::{Deserialize, Serialize};
 use super::{KeyGroup, KeyGroups, MOST_GROUPS};
 use crate::slot::{Slot, hash_tag};
 
-/// The most bytes of a prefix that is found.
+/// Maximum length of a detected prefix, in bytes.
 const LONGEST_PREFIX: usize = 48;
 
-/// The most prefixes of one request that are looked at.
+/// Maximum number of prefixes considered per request.
 pub const MOST_PREFIXES: usize = 16;
 
-/// The fewest characters of a prefix that ends in no separator. A shorter one would catch the keys of other applications.
+/// Minimum length of a prefix that does not end in a separator. A shorter one would match other applications'
+/// keys.
 const SHORTEST_NAME: usize = 4;
 
-/// The commands of a cache, whose transactions are only pipelines as a rule.
+/// Typical cache commands. A transaction with only these is usually just a pipeline.
 const OF_CACHES: [&str; 10] =
     ["get", "mget", "set", "mset", "setex", "psetex", "expire", "pexpire", "del", "unlink"];
 
-/// How keys are combined.
+/// How keys are used together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub enum Way {
-    /// By a command that the proxy takes apart, such as `MGET`.
+    /// In a command that the proxy splits, such as `MGET`.
     Split,
-    /// By a transaction that only gets, sets and deletes strings.
+    /// In a transaction that only gets, sets and deletes strings.
     Pipeline,
-    /// By anything else that must run at one moment.
+    /// In any other operation, which must be atomic.
     #[serde(other)]
     Atomic,
 }
 
 impl Way {
-    /// The way of a transaction without `WATCH` that has these commands, in lower case.
+    /// Classifies a transaction without `WATCH` by its lower-case command names.
     pub fn of_transaction<'a>(mut commands: impl Iterator<Item = &'a str>) -> Self {
         if commands.all(|name| OF_CACHES.contains(&name)) { Self::Pipeline } else { Self::Atomic }
     }
@@ -63,7 +64,7 @@ impl Combination {
         Self { prefixes: prefixes.map(|prefix| prefix.map(str::to_owned)), way, tagged: false }
     }
 
-    /// The prefixes, if groups can be advised for them.
+    /// Both prefixes, if groups can be suggested for them.
     fn both(&self) -> Option<Vec<&str>> {
         self.prefixes.iter().map(|prefix| prefix.as_deref().filter(|_| !self.tagged)).collect()
     }
@@ -75,15 +76,16 @@ impl Combination {
     }
 }
 
-/// Whether a key has its slot from a hash tag. A group would override the tag, and so part the key from the others that have it.
+/// Whether a key's slot is determined by a hash tag. A group would override the tag and separate the key from
+/// others with the same tag.
 #[must_use]
 pub fn is_tagged(groups: &KeyGroups, key: &[u8]) -> bool {
     hash_tag(key).len() < key.len() && groups.group(key).is_none()
 }
 
-/// The part of a key that names its application: up to the first colon behind a word, or without a colon up to the first other
-/// separator. It ends before a hash tag, and before anything that looks like an id or a secret. `None` if too little is left. Only the
-/// empty key has the empty prefix.
+/// Returns the part of a key that identifies its application: up to the first colon after a word or, if there
+/// is no colon, up to the first other separator. Stops before a hash tag and before anything that looks like
+/// an ID or a secret. Returns `None` if the result is too short. Only the empty key has an empty prefix.
 #[must_use]
 pub fn prefix(key: &[u8]) -> Option<&str> {
     let start = key.get(..LONGEST_PREFIX + LONGEST_WORD + 1).unwrap_or(key);
@@ -96,7 +98,7 @@ pub fn prefix(key: &[u8]) -> Option<&str> {
         let word = rest.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default();
         let is_id = is_id(word) || (is_plain && word.ends_with(|letter: char| letter.is_ascii_digit()));
         let length = match word {
-            "" if next == '@' && has_word => return None, // a mail address
+            "" if next == '@' && has_word => return None, // an email address
             "" if next.is_ascii_graphic() && next != '{' => 1,
             _ if is_id => name_before_number(word).len(),
             _ => word.len(),
@@ -114,7 +116,7 @@ pub fn prefix(key: &[u8]) -> Option<&str> {
     text.get(..end).filter(|name| has_word && !is_short(name))
 }
 
-/// A longer word is no name.
+/// Longer words are treated as IDs.
 const LONGEST_WORD: usize = 24;
 
 /// Whether a word looks like a number, a hash or a token. `n8n`, `v2` and `SocketIO` do not.
@@ -125,7 +127,7 @@ fn is_id(word: &str) -> bool {
     word.len() > LONGEST_WORD || digits > 2 || (word.len() >= 8 && (digits > 0 || is_mixed))
 }
 
-/// The `user` of `user1234`; nothing of any other id.
+/// Returns `user` for `user1234`, and an empty string for other kinds of ID.
 fn name_before_number(word: &str) -> &str {
     let name = word.trim_end_matches(|letter: char| letter.is_ascii_digit());
     if name.len() > 1 && !is_id(name) && name.chars().all(char::is_alphabetic) { name } else { "" }
@@ -134,7 +136,7 @@ fn name_before_number(word: &str) -> &str {
 /// Prefixes that must share a slot.
 #[derive(Default)]
 struct Family<'a> {
-    /// The groups that the cluster has among them.
+    /// The cluster's existing groups in this family.
     groups: Vec<&'a KeyGroup>,
     prefixes: BTreeSet<&'a str>,
 }
@@ -169,12 +171,12 @@ impl<'a> Family<'a> {
     }
 }
 
-/// Whether a group with the prefix `short` has the keys with the longer prefix `long`.
+/// Whether a group with the prefix `short` includes the keys with the longer prefix `long`.
 fn covers(short: &str, long: &str) -> bool {
     !short.is_empty() && short.len() < long.len() && long.starts_with(short)
 }
 
-/// The groups of a cluster, and as many more as give the prefixes of each set one slot.
+/// Returns the existing groups plus those needed to put each set of prefixes in a single slot.
 fn needed<'a>(groups: &'a KeyGroups, sets: impl IntoIterator<Item = Vec<&'a str>>) -> Vec<KeyGroup> {
     let mut by_slot = BTreeMap::<Slot, Family<'_>>::new();
     groups.iter().for_each(|group| by_slot.entry(group.slot()).or_default().groups.push(group));
@@ -193,7 +195,7 @@ fn needed<'a>(groups: &'a KeyGroups, sets: impl IntoIterator<Item = Vec<&'a str>
     families.concat()
 }
 
-/// A text as a string of YAML, on one line.
+/// Quotes `text` as a single-line YAML string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -207,10 +209,11 @@ fn listed<'a>(prefixes: impl IntoIterator<Item = &'a str>) -> String {
     prefixes.into_iter().collect::<BTreeSet<_>>().into_iter().map(quoted).collect::<Vec<_>>().join(", ")
 }
 
-/// What would let a client combine these keys, as the end of an error. `groups` is `None` for servers that can have none.
+/// Returns advice on how to use these keys together, to be appended to an error. `groups` is `None` for
+/// servers that do not support key groups.
 #[must_use]
 pub fn remedy<'a>(groups: Option<&KeyGroups>, keys: impl IntoIterator<Item = &'a [u8]>, way: Way) -> String {
-    const TAG: &str = "one hash tag, as in {user1}:a and {user1}:b";
+    const TAG: &str = "the same hash tag, as in {user1}:a and {user1}:b";
     let (mut found, mut tagged, none) = (BTreeSet::new(), false, KeyGroups::default());
     for key in keys {
         tagged |= is_tagged(groups.unwrap_or(&none), key);
@@ -244,7 +247,8 @@ pub fn remedy<'a>(groups: Option<&KeyGroups>, keys: impl IntoIterator<Item = &'a
     }
 }
 
-/// The lines of YAML that let clients of the proxy go on with these combinations on several shards. They repeat the cluster's `groups`.
+/// Returns the YAML lines that let proxy clients keep using these combinations with several shards. The
+/// output includes the existing `groups`.
 #[must_use]
 pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
     let of = |is: &dyn Fn(&Combination) -> bool| -> Vec<Vec<&str>> {
@@ -264,7 +268,10 @@ pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
         lines.push("  keyGroups:".into());
         lines.extend(all.iter().take(MOST_GROUPS).map(|group| format!("    - {}", as_yaml(group))));
         if all.len() > MOST_GROUPS {
-            lines.push(format!("    # {} more are needed than a cluster can have.", all.len() - MOST_GROUPS));
+            lines.push(format!(
+                "    # {} more groups are needed, which exceeds the limit per cluster.",
+                all.len() - MOST_GROUPS
+            ));
         }
     }
     if !caches.is_empty() {
@@ -284,10 +291,7 @@ pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
         ));
     }
     if !split.is_empty() {
-        lines.push(format!(
-            "# No group is needed for {}: the proxy takes these commands apart.",
-            listed(split)
-        ));
+        lines.push(format!("# No group is needed for {}: the proxy splits these commands.", listed(split)));
     }
     let left = || combinations.iter().filter(|one| one.way != Way::Split && one.both().is_none());
     if left().any(|one| !one.tagged) {
@@ -301,7 +305,8 @@ pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
         let prefixes = listed(prefixes.map(String::as_str));
         let which = if prefixes.is_empty() { prefixes } else { format!(" ({prefixes})") };
         lines.push(format!(
-            "# Some keys{which} have different hash tags, or only some have one. They need the same: a group would override their tags."
+            "# Some keys{which} have different hash tags, or only some have one. Give them the same tag, \
+             since a group would override their tags."
         ));
     }
     lines

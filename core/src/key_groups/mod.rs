@@ -15,13 +15,14 @@ use serde::{Deserialize, Serialize};
 use crate::slot::{Slot, SlotSet, hash_tag, key_slot};
 use crate::spec::ClusterSpec;
 
-/// The path of the field, and the key under which [`ClusterSpec::config`] has the groups as JSON. No directive has such a name.
+/// The field's path, also used as the key under which [`ClusterSpec::config`] stores the groups as JSON. It
+/// cannot collide with a directive name.
 pub const FIELD: &str = "spec.keyGroups";
 
-/// The most groups of a cluster.
+/// Maximum number of groups per cluster.
 pub const MOST_GROUPS: usize = 64;
 
-/// The most characters of a prefix or a hash tag.
+/// Maximum length of a prefix or hash tag, in characters.
 pub const LONGEST: usize = 128;
 
 /// The keys that begin with a prefix.
@@ -29,15 +30,16 @@ pub const LONGEST: usize = 128;
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct KeyGroup {
-    /// What the keys begin with.
+    /// The key prefix.
     pub prefix: String,
-    /// The hash tag whose slot the keys are in; `None` for the prefix. An empty one stands for the slot of the empty key.
+    /// The hash tag that determines the group's slot. Defaults to the prefix. An empty tag selects the slot
+    /// of the empty key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_tag: Option<String>,
 }
 
 impl KeyGroup {
-    /// A group with the slot of `hash_tag`, or else with that of its prefix.
+    /// Creates a group in the slot of `hash_tag`, which defaults to `prefix`.
     #[must_use]
     pub fn new(prefix: &str, hash_tag: Option<&str>) -> Self {
         Self { prefix: prefix.to_owned(), hash_tag: hash_tag.map(str::to_owned) }
@@ -68,7 +70,7 @@ pub enum InvalidGroups {
     Twice(String),
 }
 
-/// The groups of a cluster. The order in which they were given does not matter. A copy is cheap.
+/// A cluster's key groups. Independent of input order, and cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<KeyGroup>", into = "Vec<KeyGroup>")]
 pub struct KeyGroups(Option<Arc<Table>>);
@@ -77,7 +79,7 @@ pub struct KeyGroups(Option<Arc<Table>>);
 struct Table {
     /// The groups with their slots, the longest prefix first.
     groups: Vec<(KeyGroup, Slot)>,
-    /// Whether any prefix begins with a byte. Most other keys are told apart by that alone.
+    /// For each byte, whether any prefix starts with it. Quickly rules out most ungrouped keys.
     first_bytes: [bool; 256],
 }
 
@@ -112,13 +114,14 @@ impl KeyGroups {
         self.0.iter().flat_map(|table| &table.groups).map(|(group, _)| group)
     }
 
-    /// The group of a key: the one with the longest prefix that it begins with.
+    /// Returns the group with the longest prefix that matches `key`.
     #[must_use]
     pub fn group(&self, key: &[u8]) -> Option<&KeyGroup> {
         self.0.as_ref()?.find(key).map(|(group, _)| group)
     }
 
-    /// The slot of a key: that of its group, even if the key has a hash tag. Without a group it is [`key_slot`].
+    /// Returns the slot of the key's group, even if the key has a hash tag. Falls back to [`key_slot`] for
+    /// ungrouped keys.
     #[inline]
     #[must_use]
     pub fn slot(&self, key: &[u8]) -> Slot {
@@ -128,7 +131,7 @@ impl KeyGroups {
         }
     }
 
-    /// The slot of all keys that begin with `head`, if they must be in one.
+    /// Returns the slot of all keys that start with `head`, if they are guaranteed to share one.
     #[must_use]
     pub fn slot_of_all(&self, head: &[u8]) -> Option<Slot> {
         let is_decided = self.group(head).is_some() || hash_tag(head).len() < head.len();
@@ -137,7 +140,8 @@ impl KeyGroups {
         longer.all(|group| group.slot() == slot).then_some(slot)
     }
 
-    /// Whether a key is in the way of a change to `other`: it would come to the shard with these slots, or leave it.
+    /// Whether a key conflicts with a change to the groups `other`, meaning that it would enter or leave the
+    /// shard that owns `slots`.
     #[must_use]
     pub fn is_in_the_way(&self, other: &Self, slots: &SlotSet, key: &[u8]) -> bool {
         (self.group(key).is_some() || other.group(key).is_some())

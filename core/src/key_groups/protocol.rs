@@ -1,17 +1,20 @@
-//! `KV GROUPS uid order`: how the operator changes the key groups of all nodes. The answer is a [`Report`].
+//! `KV GROUPS uid order`: the protocol by which the operator changes the key groups on all nodes. The reply
+//! is a [`Report`].
 //!
-//! No key moves between shards. So groups change only if no key is in the way, that is, none would belong to another shard
-//! afterwards. The nodes go through these stages, each with a higher version:
+//! A change never moves keys between shards. It is therefore allowed only if there are no conflicting keys
+//! ("in the way" in identifiers): keys that would belong to another shard afterwards. Nodes go through the
+//! following stages, each with a higher version:
 //!
-//! | stage | begins when | keys in the way |
+//! | stage | starts when | requests for conflicting keys |
 //! |---|---|---|
-//! | [`Stage::Checking`] | the masters have counted no key in the way | are refused, and counted again |
-//! | [`Stage::Closing`] with the new groups | all nodes refuse such keys, and none has any | are refused |
-//! | [`Stage::Closing`] with the old groups | the check fails, or cannot be completed | are refused |
+//! | [`Stage::Checking`] | the masters have found no conflicting keys | are rejected while the masters count again |
+//! | [`Stage::Closing`] with the new groups | all nodes reject conflicting keys, and none has any | are rejected |
+//! | [`Stage::Closing`] with the old groups | the check fails or cannot be completed | are rejected |
 //! | [`Stage::Open`] | a majority of the nodes has the same `Closing` | are served |
 //!
-//! A node takes one state for each version, and stores it before it answers. So two operators cannot open with different
-//! groups, and a node that has missed the end still refuses the keys about which it could be wrong.
+//! A node accepts only one state per version, and persists it before replying. Two operators therefore cannot
+//! reach `Open` with different groups, and a node that missed the last step keeps rejecting the keys that it
+//! might route incorrectly.
 
 use std::collections::BTreeMap;
 
@@ -20,26 +23,26 @@ use serde::{Deserialize, Serialize};
 use super::KeyGroups;
 use crate::id::{Epoch, NodeId};
 
-/// The groups of a node, and how far a change of them is.
+/// A node's key groups and the progress of any change to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct State {
-    /// Rises with each step; 0 in a cluster that never had groups.
+    /// Incremented at each step. 0 if the cluster has never had groups.
     pub version: u64,
-    /// The groups by which the node finds the slots of keys.
+    /// The groups currently used to map keys to slots.
     pub groups: KeyGroups,
-    /// How far a change is.
+    /// The stage of the current change.
     pub stage: Stage,
 }
 
-/// How far a change of groups is.
+/// The stage of a key group change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Stage {
-    /// No change is under way. Slots move only now.
+    /// No change is in progress. Slots can be migrated only in this stage.
     #[default]
     Open,
-    /// These groups are to come, unless keys are in the way.
+    /// These groups will take effect unless there are conflicting keys.
     Checking(KeyGroups),
     /// The change is decided. Other nodes may still have these groups.
     Closing(KeyGroups),
@@ -61,13 +64,14 @@ impl State {
         }
     }
 
-    /// Whether the cluster has no groups, and gets none.
+    /// Whether the cluster has no groups and no change in progress.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.groups.is_empty() && self.stage == Stage::Open
     }
 
-    /// Whether a node with this state takes `next`. A node without a config has agreed to nothing yet.
+    /// Whether a node in this state accepts `next`. A node without a shard configuration has not committed to
+    /// anything yet.
     #[must_use]
     pub fn gives_way_to(&self, next: &Self, has_config: bool) -> bool {
         if has_config { next.version > self.version } else { next != self }
@@ -79,9 +83,9 @@ impl State {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Order {
-    /// The state to take, see [`State::gives_way_to`].
+    /// The state to adopt; see [`State::gives_way_to`].
     pub state: Option<State>,
-    /// For a master: count the keys that are in the way of these groups.
+    /// Asks a master to count the keys that conflict with these groups.
     pub count: Option<KeyGroups>,
 }
 
@@ -93,7 +97,7 @@ impl Order {
     }
 }
 
-/// What a node says of its groups.
+/// A node's key group status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Report {
@@ -101,7 +105,7 @@ pub struct Report {
     pub id: NodeId,
     /// Its state.
     pub state: State,
-    /// Whether it is still putting keys into their new slots.
+    /// Whether the node is still moving keys to their new slots.
     pub regrouping: bool,
     /// Its last complete count.
     pub count: Option<Count>,
@@ -115,11 +119,11 @@ impl Report {
     }
 }
 
-/// The keys of a shard that are in the way of other groups.
+/// The number of keys in a shard that conflict with proposed groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Count {
-    /// The other groups.
+    /// The proposed groups.
     pub groups: KeyGroups,
     /// The version of the master's state during the whole count.
     pub version: u64,
@@ -127,7 +131,7 @@ pub struct Count {
     pub epoch: Epoch,
     /// The number of keys, by the prefix of their group.
     pub keys: BTreeMap<String, u64>,
-    /// A replica that has the stream up to this offset has no other keys in the way.
+    /// A replica that has reached this offset has no conflicting keys beyond those counted.
     pub offset: u64,
 }
 
@@ -138,7 +142,7 @@ impl Count {
         Self { groups, version, epoch, keys: BTreeMap::new(), offset: 0 }
     }
 
-    /// Whether it was made for these groups, under this version and epoch.
+    /// Whether the count applies to these groups, version and epoch.
     #[must_use]
     pub fn is_of(&self, groups: &KeyGroups, version: u64, epoch: Epoch) -> bool {
         (&self.groups, self.version, self.epoch) == (groups, version, epoch)

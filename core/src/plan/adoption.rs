@@ -1,8 +1,9 @@
-//! Following a running Redis or Valkey (`spec.source`), until the cut-over.
+//! Replication from a running Redis or Valkey server (`spec.source`) until the cutover.
 //!
-//! The shard's master follows the source, and its replicas follow the master. A user asks for the cut-over by removing
-//! `spec.source`. Until then no node has data that the source lacks, so any of them can follow the source instead. After
-//! the cut-over the master writes its first barrier: a node whose `write_epoch` is not 0 has data of its own.
+//! The shard's master replicates from the source, and its replicas from the master. The user requests the
+//! cutover by removing `spec.source`. Until then, no node has data that the source lacks, so any node can
+//! take over as master. After the cutover, the master writes its first barrier, so a node with a non-zero
+//! `write_epoch` has data of its own.
 
 use crate::control::{LinkState, NodeReport};
 use crate::id::Epoch;
@@ -12,11 +13,12 @@ use crate::plan::view::{Seen, View, is_following};
 use crate::shard::ShardConfig;
 use crate::source::{Following, Source, Sources};
 
-/// How many bytes may be missing when the source's writers are held: few enough to arrive within a moment.
+/// Maximum lag in bytes at which the source's writers are paused. Small enough to catch up almost
+/// immediately.
 const MAX_LAG: u64 = 1 << 20;
 
-/// Why a shard cannot be founded to follow a source: the volumes of its nodes hold data, which the source's data would
-/// replace.
+/// Returns a reason not to bootstrap the shard if its volumes contain data that the source's data would
+/// overwrite.
 pub(super) fn would_lose(founders: &[(&Seen<'_>, &NodeReport)], source: &Source) -> Option<Reason> {
     let holds = |report: &NodeReport| report.keys > 0 || report.write_epoch > Epoch(0);
     let full = founders.iter().filter(|(_, report)| holds(report));
@@ -24,10 +26,10 @@ pub(super) fn would_lose(founders: &[(&Seen<'_>, &NodeReport)], source: &Source)
     (!nodes.is_empty()).then(|| Reason::SourceRefused { of: source.to_string(), nodes })
 }
 
-/// The source that the next config of a shard names.
+/// The source for the shard's next configuration.
 ///
-/// There is none once the user has removed `spec.source` and all of the source's data has arrived. All shards of the
-/// cluster are cut over together, so that clients find all slots on one side.
+/// `None` once the user has removed `spec.source` and all of the source's data has arrived. All shards cut
+/// over together, so that clients find all slots on the same side.
 pub(super) fn source(view: &View<'_>, all: &[View<'_>], config: &ShardConfig) -> Option<Source> {
     let present = config.source.as_ref()?;
     match view.spec.source_of(view.index) {
@@ -80,7 +82,7 @@ pub(super) fn next(
             None => Reason::FollowsSource { of: name },
         }));
     }
-    // The writers of one source master are not held while another shard is not ready to be cut over.
+    // Do not pause the writers of one source master until all other shards are ready for the cutover.
     let near = |other: &NodeReport, link: &Following| {
         let ready = is_following(other) && link.problem.is_none();
         other.id == master.id || ready && link.lag_bytes.is_some_and(|bytes| bytes < MAX_LAG)

@@ -1,4 +1,5 @@
-//! Changes of the config that keep the master: members, parents, acknowledgement, settings and slots.
+//! Shard configuration changes that keep the same master: members, upstreams, acknowledgement mode, settings
+//! and slots.
 
 use crate::control::{Consent, NodeReport};
 use crate::id::NodeId;
@@ -10,8 +11,8 @@ use crate::plan::{adoption, members};
 use crate::quorum::Electorate;
 use crate::shard::{Member, ShardConfig};
 
-/// Brings the config to what the spec and the answering nodes ask for, all in one new config; `None` if it is up to date.
-/// `all` are the shards of the cluster.
+/// Reconciles the configuration with the spec and the responsive nodes in a single change. Returns `None` if
+/// it is up to date. `all` holds all shards of the cluster.
 pub(super) fn reconfigure(
     view: &View<'_>,
     all: &[View<'_>],
@@ -23,8 +24,8 @@ pub(super) fn reconfigure(
             let kept = report.durability.map_or(!config.holds_replies(), |durability| durability.settled);
             epoch_of(report) == config.epoch && kept
         });
-    // While an overlap lasts, no other voters are taken in. Only members that are gone for good are replaced, as the
-    // overlap could not end without them.
+    // No voters are added while quorums overlap. Permanently lost members are still replaced, because the
+    // overlap could not end otherwise.
     let settles = !config.overlap.is_empty() && settled;
     let (members, acknowledge) = match (settles, config.overlap.is_empty()) {
         (true, _) => (config.members.clone(), config.acknowledge),
@@ -38,7 +39,8 @@ pub(super) fn reconfigure(
         (false, true) => {
             let members = removable(view, config, wanted_members(view, config));
             let next = view.spec.acknowledge;
-            // If the spec wants more copies than there are nodes, the old acknowledgement stays until there are enough.
+            // If the spec requires more copies than there are nodes, keep the old acknowledgement mode until
+            // there are enough.
             let enough = usize::from(next.copies()) <= members.len();
             (members, if enough { next } else { config.acknowledge })
         }
@@ -73,8 +75,8 @@ pub(super) fn reconfigure(
     Some(renew(view, config, master, new, changes))
 }
 
-/// Replaces `config` by `new`, which has the same master: asks the nodes to promise a new epoch or, if a majority has,
-/// sends `new`.
+/// Replaces `config` with `new`, which has the same master. First requests promises for a new epoch, then
+/// sends `new` once a majority has promised.
 pub(super) fn renew(
     view: &View<'_>,
     config: &ShardConfig,
@@ -109,14 +111,17 @@ fn silent_members(view: &View<'_>, config: &ShardConfig) -> Vec<String> {
     config.members.iter().filter(|member| !answers(member)).map(|member| member.name.clone()).collect()
 }
 
-/// The old electorates that must still agree under `new`. There is one if the members change, or the number of copies.
+/// The old electorates whose agreement is still required under `new`. One is added when the members or the
+/// number of copies change.
 ///
-/// If writes are acknowledged without copies from now on, earlier promises of copies end, too.
+/// If `new` acknowledges writes without waiting for replicas, the old electorates' copy requirements are
+/// dropped too.
 fn overlap(view: &View<'_>, old: &ShardConfig, new: &ShardConfig) -> Vec<Electorate> {
     let gone = |id: NodeId| view.gone(old, id);
     let mut before = old.electorate();
     if usize::from(before.copies) > before.voters.len() {
-        // There were too few members to promise anything: Quorum acknowledged nothing, and SemiSync was degraded.
+        // There were too few members to guarantee anything: Quorum acknowledged nothing, and SemiSync was
+        // degraded.
         before.copies = 0;
     }
     let changed = (old.electorate() != new.electorate()).then_some(before);
@@ -139,7 +144,8 @@ fn former(old: &ShardConfig, new: &ShardConfig) -> Vec<Member> {
     old.voters().filter(votes).map(|member| Member { parent: None, ..member.clone() }).collect()
 }
 
-/// The members that the spec asks for: the present ones that it still wants, and every answering node that should be one.
+/// The desired members: current members that the spec still includes, plus every responsive node that should
+/// join.
 fn wanted_members(view: &View<'_>, config: &ShardConfig) -> Vec<Member> {
     let mut wanted: Vec<_> = config
         .members
@@ -158,16 +164,16 @@ fn wanted_members(view: &View<'_>, config: &ShardConfig) -> Vec<Member> {
     members::sorted(wanted)
 }
 
-/// The present members, in which nodes of `wanted` replace members of the same name. Members that are gone for good are
-/// left out.
+/// The current members, with nodes from `wanted` replacing members of the same name. Permanently lost members
+/// are omitted.
 fn replaced(view: &View<'_>, config: &ShardConfig, wanted: &[Member]) -> Vec<Member> {
     let of_name = |member: &Member| wanted.iter().find(|other| other.name == member.name).cloned();
     let stays = |member: &Member| (!view.reborn(member)).then(|| member.clone());
     config.members.iter().filter_map(|member| of_name(member).or_else(|| stays(member))).collect()
 }
 
-/// `members`, filled up from `wanted` to as many nodes as acknowledged writes need copies. With fewer, the overlap could
-/// not end.
+/// Adds nodes from `wanted` to `members` until there are enough to acknowledge writes. With fewer, the
+/// overlap could not end.
 fn filled_up(config: &ShardConfig, mut members: Vec<Member>, wanted: Vec<Member>) -> Vec<Member> {
     let missing = usize::from(config.acknowledge.copies()).saturating_sub(members.len());
     let is_new = |one: &Member| members.iter().all(|member| member.id != one.id && member.name != one.name);
@@ -176,7 +182,8 @@ fn filled_up(config: &ShardConfig, mut members: Vec<Member>, wanted: Vec<Member>
     members
 }
 
-/// `members`, and former members that answer, if too few of their electorate are left to have all acknowledged writes.
+/// Adds responsive former members back to `members` if too few of their electorate remain to cover all
+/// acknowledged writes.
 fn taken_back(view: &View<'_>, config: &ShardConfig, mut members: Vec<Member>) -> Vec<Member> {
     let gone = |id: NodeId| view.gone(config, id);
     for electorate in config.overlap.iter().cloned().map(|one| one.without(gone)) {
@@ -194,8 +201,8 @@ fn taken_back(view: &View<'_>, config: &ShardConfig, mut members: Vec<Member>) -
     members::sorted(members)
 }
 
-/// `wanted`, and the present members as well if the wanted ones alone may lack acknowledged writes. Then the
-/// acknowledgement changes first, and the others are removed later.
+/// Returns `wanted`, plus the current members if the wanted ones alone might be missing acknowledged writes.
+/// In that case, the acknowledgement mode changes first and the surplus members are removed later.
 fn removable(view: &View<'_>, config: &ShardConfig, wanted: Vec<Member>) -> Vec<Member> {
     let gone = |id: NodeId| view.gone(config, id);
     let stay = |id: &&NodeId| wanted.iter().any(|member| member.id == **id);
@@ -208,7 +215,8 @@ fn removable(view: &View<'_>, config: &ShardConfig, wanted: Vec<Member>) -> Vec<
     members::sorted(wanted.iter().chain(kept).cloned().collect())
 }
 
-/// What differs between the members of `config` and `members`, and which members must be taken back after a vote.
+/// Lists the differences between the members of `config` and `members`, and the members to readmit after an
+/// abandoned election.
 fn differences(view: &View<'_>, config: &ShardConfig, members: &[Member]) -> Vec<Change> {
     let named = |list: &[Member], name: &str| list.iter().any(|member| member.name == name);
     let removed = config.members.iter().filter(|member| !named(members, &member.name));
@@ -233,8 +241,8 @@ fn differences(view: &View<'_>, config: &ShardConfig, members: &[Member]) -> Vec
     changes
 }
 
-/// Whether a node needs a newer config to work again. It promised an epoch above that of the config, and therefore refuses
-/// the config, or is fenced.
+/// Whether a node needs a newer configuration to work again. Having promised a higher epoch, it either
+/// rejects the current configuration or is fenced.
 fn is_stuck(view: &View<'_>, config: &ShardConfig, id: NodeId) -> bool {
     let answers = view.node(id).filter(|seen| seen.answers && id != config.master);
     answers.and_then(|seen| seen.report).is_some_and(|report| {
@@ -242,7 +250,8 @@ fn is_stuck(view: &View<'_>, config: &ShardConfig, id: NodeId) -> bool {
     })
 }
 
-/// A change of the epoch alone, if members have agreed to a change that is no longer wanted. They wait for its config.
+/// Returns an epoch-only change if members have agreed to a change that is no longer wanted and are still
+/// waiting for its configuration.
 fn unfinished(view: &View<'_>, config: &ShardConfig) -> Option<Change> {
     let agreed = |report: &NodeReport| report.renewing && report.promised > config.epoch;
     view.answering()

@@ -1,8 +1,8 @@
-//! Finds out which slots a shard really has if its newest config may be lost.
+//! Determines which slots a shard really owns when its newest configuration may have been lost.
 //!
-//! If so many nodes are gone for good that the others may know only an old config, two things may have changed since: slots
-//! of the config may have been given to another shard, and slots that were on their way in may have arrived. The configs of
-//! the other shards tell.
+//! If enough nodes are permanently lost, the survivors may have only a stale configuration. Since then, some
+//! of its slots may have been migrated away, and incoming migrations may have completed. Both can be inferred
+//! from the other shards' configurations.
 
 use crate::plan::free::Free;
 use crate::plan::view::{Claims, View};
@@ -10,8 +10,8 @@ use crate::plan::voters::{self, is_last, others_may_have_decided};
 use crate::shard::ShardConfig;
 use crate::slot::SlotSet;
 
-/// Finds the claims of each shard whose config may be old. `all` must be the whole cluster. A node that plans without an
-/// operator sees only its own shard, and changes no slots.
+/// Computes the claims of each shard whose configuration may be stale. `all` must be the whole cluster. A
+/// node that plans without an operator sees only its own shard, and never changes slots.
 pub(super) fn find(all: &mut [View<'_>]) {
     if !all.iter().any(may_be_old) {
         return;
@@ -26,14 +26,14 @@ pub(super) fn find(all: &mut [View<'_>]) {
     all.iter_mut().zip(claims).for_each(|(view, claims)| view.claims = claims);
 }
 
-/// Whether the remaining nodes may know only an old config.
+/// Whether the surviving nodes may have only a stale configuration.
 fn may_be_old(view: &View<'_>) -> bool {
     let lost =
         |config: &ShardConfig| view.forced == Some(config.epoch) || others_may_have_decided(view, config);
     view.config.is_some_and(lost)
 }
 
-/// Whether the shard certainly has the slots of its config.
+/// Whether the shard is certain to own the slots in its configuration.
 fn is_sure(view: &View<'_>) -> bool {
     is_last(view) && (serves(view) || !may_be_old(view))
 }
@@ -49,16 +49,19 @@ fn awaited(view: &View<'_>) -> Vec<String> {
     if unheard.is_empty() { master().into_iter().collect() } else { unheard }
 }
 
-/// What the others claim of one shard. `twice`: slots in the configs of several shards; `free`: slots in no config.
+/// Compares one shard's slots with the other shards' claims. `twice` are the slots claimed by several shards,
+/// and `free` those claimed by none.
 fn claims(view: &View<'_>, all: &[View<'_>], twice: &SlotSet, free: &SlotSet) -> Claims {
     let mut claims = Claims::default();
     let Some(config) = view.config.filter(|_| may_be_old(view)) else { return claims };
     let others = || all.iter().filter(|other| other.index != view.index);
-    // If two shards that do not serve may both have old configs, the first one goes ahead as if its config were new.
+    // If two non-serving shards may both have stale configurations, the one with the lower index proceeds as
+    // if its own were current.
     let is_lost = |other: &View<'_>| may_be_old(other) && !serves(other);
     let comes_first = |other: &View<'_>| is_lost(other) && other.index < view.index;
     let comes_later = |other: &View<'_>| is_lost(other) && other.index > view.index;
-    // A user who gives up nodes does not want to wait for all voters of other shards: their masters' word is enough.
+    // A forced failover should not wait for all voters of the other shards, so their masters' reports are
+    // enough.
     let is_told = |other: &View<'_>| view.forced == Some(config.epoch) && serves(other);
     if !config.left.is_disjoint(free) {
         let is_known = |other: &&View<'_>| is_sure(other) || comes_later(other) || is_told(other);
@@ -66,8 +69,8 @@ fn claims(view: &View<'_>, all: &[View<'_>], twice: &SlotSet, free: &SlotSet) ->
         if doubtful.is_empty() {
             claims.free = free.clone();
         } else if others().all(|other| other.config.is_some()) {
-            // If the shard went on without these slots, no shard would have them. A shard that is yet to be founded would
-            // get them.
+            // Wait, because continuing without these slots would leave them unowned. If a shard were still to
+            // be bootstrapped, it would pick them up.
             claims.unheard.extend(doubtful.into_iter().flat_map(awaited));
         }
     }

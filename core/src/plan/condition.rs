@@ -1,15 +1,15 @@
-//! The conditions of a cluster, as its status shows them.
+//! The conditions in a cluster's status.
 
 /// One condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// Which condition.
+    /// The condition type.
     pub kind: ConditionKind,
-    /// Whether it holds.
+    /// Whether the condition is true.
     pub status: bool,
-    /// A typed reason, in CamelCase.
+    /// Machine-readable reason in CamelCase.
     pub reason: String,
-    /// The reason in words, with advice for the user.
+    /// Human-readable explanation, with advice for the user.
     pub message: String,
 }
 
@@ -18,24 +18,25 @@ pub struct Condition {
 pub enum ConditionKind {
     /// Every shard serves, every node is in sync, and nothing is left to do.
     Ready,
-    /// Something is being done or waited for.
+    /// A change is in progress or pending.
     Progressing,
-    /// Something that worked, or should work, does not.
+    /// Something that should be working has failed.
     Degraded,
-    /// Every node was started from the present spec.
+    /// Every node was started from the current spec.
     UpToDate,
-    /// No machine has more than half of the nodes of a shard, so that the loss of one machine stops no shard. Only shown if
-    /// all machines are known and shards have replicas.
+    /// No host runs more than half of a shard's nodes, so every shard survives the loss of one host. Present
+    /// only if all hosts are known and shards have replicas.
     Spread,
     /// The cluster and all its nodes have external addresses. Only shown if the spec asks for them.
     Exposed,
     /// Acknowledged writes are as safe as specified. Only shown if the spec asks for more than one copy.
     Durable,
-    /// A shard follows `spec.source`, or is being cut over from it. Only shown meanwhile.
+    /// A shard is replicating from `spec.source` or cutting over from it. Absent otherwise.
     Adopting,
-    /// Slots move from one shard to another. Only shown while slots should move; false while `spec.rebalance.paused` or
-    /// `stabilizationWindow` holds them back.
+    /// Slots are being migrated between shards. Present only while migrations are needed; false while
+    /// `spec.rebalance.paused` or `stabilizationWindow` delays them.
     Rebalancing,
-    /// The nodes accept only TLS, and showed a valid certificate in a handshake. Only shown with `spec.tls`.
+    /// The nodes accept only TLS and have presented a valid certificate in a handshake. Present only with
+    /// `spec.tls`.
     Secure,
 }

@@ -15,7 +15,7 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     if !view.claims.unheard.is_empty() {
         return Step::Wait(Reason::WaitingForNodes { nodes: view.claims.unheard.clone() });
     }
-    // The lease that the witness granted binds it, unless the master that got it has certainly ended.
+    // The witness is bound by the lease that it granted, unless the master holding it has definitely stopped.
     let released = loss.is_certain() && view.bound_to == Some(config.master);
     let witness = view.bound_ms.is_some_and(|bound| bound == 0 || released);
     let voters = Voters::of(view, config, witness);
@@ -36,9 +36,9 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     let candidate = best.node.name.clone();
     let epoch = next_epoch(view, config, best.node.ordinal);
     let promised = |report: &NodeReport| report.promised == epoch;
-    // A master that may still run must not be replaced while voters hear it. Such a voter may have promised all the same,
-    // because it was told that the master agrees; as long as the master may count on its lease, this promise does not
-    // count.
+    // A master that may still be running must not be replaced while voters hear from it. Such a voter may
+    // have promised anyway, after being told that the master agreed. That promise does not count while the
+    // master may still rely on its lease.
     let lets_go = |report: &NodeReport| loss.is_certain() || !report.bound;
     if promised(report) && voters.can_elect(|other| promised(other) && lets_go(other)) {
         let reason = match ranking::best_data(&voters) {
@@ -81,7 +81,7 @@ pub(super) fn elect_alone(view: &View<'_>, config: &ShardConfig, loss: Loss) -> 
     })
 }
 
-/// Sends the config that makes `master` the master. A former member becomes a member again by that.
+/// Sends the configuration that promotes `master`. If it is a former member, it rejoins the shard.
 fn promote(view: &View<'_>, config: &ShardConfig, master: &NodeReport, epoch: Epoch, reason: Reason) -> Step {
     let mut all = config.members.clone();
     if config.member(master.id).is_none() {

@@ -1,4 +1,4 @@
-//! Whether clients outside the nodes' network can follow when another node takes over.
+//! Checks whether clients outside the nodes' network can reach a node that is about to take over.
 
 use crate::plan::view::Seen;
 

@@ -1,7 +1,8 @@
-//! An election without a quorum, because a user has given up the missing nodes (`spec.failover.onQuorumLoss`).
+//! Forced failover: an election without a quorum, after the user has written off the missing nodes
+//! (`spec.failover.onQuorumLoss`).
 //!
-//! Data that only the missing nodes hold is lost. If they still run somewhere out of reach, they may elect a master of
-//! their own.
+//! Data held only by the missing nodes is lost. If they are still running behind a network partition, they
+//! may elect their own master.
 
 use crate::control::{Consent, DataState, NodeReport};
 use crate::plan::reason::{Loss, Reason};
@@ -12,10 +13,10 @@ use crate::plan::{members, ranking};
 use crate::quorum::Acknowledge;
 use crate::shard::{Member, ShardConfig};
 
-/// The next step towards a master that only the answering nodes elect.
+/// The next step in electing a master among only the responsive nodes.
 ///
-/// `None` if no user asked for that, if it is not needed (`quorum`), if a node still hears the master, or if no answering
-/// node has data to lead with.
+/// Returns `None` if the user has not requested it, there is a `quorum`, a node still hears from the master,
+/// or no responsive node has usable data.
 pub(super) fn force(view: &View<'_>, config: &ShardConfig, loss: &Loss, quorum: bool) -> Option<Step> {
     if quorum || view.forced != Some(config.epoch) {
         return None;
@@ -59,8 +60,8 @@ pub(super) fn force(view: &View<'_>, config: &ShardConfig, loss: &Loss, quorum: 
     Some(Step::Do(Action::Accept { config: Box::new(config), first: report.id, then }, reason))
 }
 
-/// The strongest acknowledgement up to `wanted` that so few nodes can keep. When there are enough nodes again, the shard
-/// goes back to that of the spec.
+/// The strongest acknowledgement mode, up to `wanted`, that `nodes` nodes can sustain. The shard returns to
+/// the specified mode once it has enough nodes again.
 fn affordable(wanted: Acknowledge, nodes: usize) -> Acknowledge {
     match wanted {
         Acknowledge::Quorum { copies, .. } if usize::from(copies) <= nodes => wanted,

@@ -1,4 +1,4 @@
-//! The first config of a shard.
+//! Bootstraps ("founds") a shard by creating its first configuration.
 
 use std::cmp::Reverse;
 
@@ -16,17 +16,18 @@ use crate::slot::{SlotSet, even_share};
 use crate::source::Source;
 use crate::topology::{Seat, assign_parents};
 
-/// How old the last answer of a founder may be. A shard is founded only if its nodes say that they have no config, and an
-/// older answer may be out of date.
+/// Maximum age of a node's report at bootstrap. Bootstrap relies on the nodes having no configuration, and an
+/// older report may be stale.
 const FRESH_MS: u64 = 1000;
 
-/// How many nodes of other shards a shard names that waits for them. Each of a thousand shards may wait for all others.
+/// Maximum number of other shards' nodes listed in a wait reason. With a thousand shards, each may be waiting
+/// for all the others.
 const NAMED: usize = 12;
 
-/// Founds a shard that never had a config, once all of its nodes answer.
+/// Bootstraps a shard that has never had a configuration, once all its nodes respond.
 ///
-/// The shard gets its share of the slots that no shard has. In a new cluster that is an even share; in a cluster that grows
-/// it is usually nothing. So every other shard must have said which slots it has, or that it is new as well.
+/// The shard gets its share of the unassigned slots: an even share in a new cluster, and usually none during
+/// scale-out. Every other shard must therefore have reported its slots or be known to be new.
 pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     let sources = view.spec.source.as_ref();
     let source = view.spec.source_of(view.index).cloned();
@@ -42,7 +43,7 @@ pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     let doubtful = if slots.is_empty() || founding_shards.is_none() { &[][..] } else { &free.unheard };
     let founded = found_with(view, slots, source, epoch, |master| Reason::Founding { master });
     let others = || all.iter().filter(|other| other.index != view.index);
-    // A shard that was never founded has no slots, even if its nodes are silent.
+    // A shard that was never bootstrapped has no slots, even if its nodes are unresponsive.
     let unsure = others().filter(|other| other.config.is_none() && !(view.is_new && other.is_new));
     let most = if matches!(founded, Step::Do(..)) { NAMED } else { 0 };
     let nodes: Vec<_> =
@@ -64,25 +65,25 @@ pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     }
 }
 
-/// The shard that is founded before all others: the one that the witness has already voted for, or else the first one whose
-/// nodes are ready.
+/// The shard to bootstrap first: the one that the witness has already voted on, or else the first whose nodes
+/// are ready.
 fn first(all: &[View<'_>]) -> Option<u16> {
     let begun = all.iter().find(|view| view.witness.is_some());
     let first = || all.iter().find(|view| !view.is_new || unheard_founders(view).is_empty());
     begun.or_else(first).map(|view| view.index)
 }
 
-/// Among how many shards all slots are divided.
+/// The number of shards across which the slots are initially divided.
 ///
-/// The first config of the first shard says so, and the other shards keep to it. The spec may change before all shards are
-/// founded.
+/// The first shard's initial configuration fixes this number, because the spec may change before all shards
+/// are bootstrapped.
 fn founding_shards(view: &View<'_>, all: &[View<'_>]) -> u16 {
     let known = all.iter().filter_map(|other| other.config?.founding_shards).next();
     known.unwrap_or(view.spec.shards)
 }
 
-/// The slots that a new shard gets of the `free` ones: its share of all slots, as far as no shard has them. The first new
-/// shard also gets the slots of a shard that lost all of its nodes.
+/// The `free` slots to assign to a new shard: the unassigned part of its even share. The first new shard also
+/// gets the slots of any shard that lost all its nodes.
 fn share(view: &View<'_>, all: &[View<'_>], shards: u16, free: &SlotSet) -> SlotSet {
     let mut new = all.iter().filter(|other| other.config.is_none()).map(|other| other.index);
     if new.next() == Some(view.index) {
@@ -92,8 +93,8 @@ fn share(view: &View<'_>, all: &[View<'_>], shards: u16, free: &SlotSet) -> Slot
     }
 }
 
-/// Founds a shard again whose members are all gone for good. It keeps its slots, unless other shards know of a newer
-/// config.
+/// Bootstraps a shard again after all its members were permanently lost. It keeps its slots, unless other
+/// shards show that its configuration is stale.
 pub(super) fn found_anew(view: &View<'_>, old: &ShardConfig) -> Step {
     let old = view.claims.settle(old);
     let wanted = view.spec.source_of(view.index);
@@ -106,7 +107,7 @@ pub(super) fn found_anew(view: &View<'_>, old: &ShardConfig) -> Step {
     let reason = |master| Reason::FoundingAnew { master };
     let founded = found_with(view, old.slots.clone(), source, epoch, reason);
     match founded {
-        // Transfers of slots stay decided, even though the nodes that decided them are gone.
+        // Committed slot transfers remain valid even though the nodes that committed them are gone.
         Step::Do(Action::Accept { mut config, first, then }, reason) => {
             config.given.clone_from(&old.given);
             config.taken.clone_from(&old.taken);
@@ -118,16 +119,16 @@ pub(super) fn found_anew(view: &View<'_>, old: &ShardConfig) -> Step {
     }
 }
 
-/// The epoch `known` if the witness has voted for this master under it, or else the next one.
+/// Returns `known` if the witness voted for this master in that epoch, and otherwise the next epoch.
 ///
-/// The witness votes once in an epoch. If it voted for another node, that node may have lost its volume since, and a silent
-/// node may know the config.
+/// The witness votes once per epoch. If it voted for another node, that node may since have lost its volume
+/// while an unresponsive node still has the configuration.
 fn voted_or_next(view: &View<'_>, known: Epoch, ordinal: u16, id: NodeId) -> Epoch {
     let vote = Vote { epoch: known, master: id };
     if view.witness == Some(vote) { known } else { known.next_for(ordinal) }
 }
 
-/// Founds a shard with these slots, or says what it waits for.
+/// Returns the step that bootstraps a shard with these slots, or the reason to wait.
 fn found_with(
     view: &View<'_>,
     slots: SlotSet,
@@ -143,7 +144,8 @@ fn found_with(
     if let Some(wait) = source.as_ref().and_then(|source| adoption::would_lose(&founders, source)) {
         return Step::Wait(wait);
     }
-    // A volume may hold data already, such as a snapshot that a user put there. The node with the most data leads.
+    // A volume may already contain data, such as a snapshot placed there by a user. The node with the most
+    // data becomes master.
     let worth = |(seen, report): &&(&Seen<'_>, &NodeReport)| {
         let healthy = report.disk_error.is_none();
         let calm = view.calm == Some(report.id);
@@ -169,17 +171,18 @@ fn found_with(
     )
 }
 
-/// Names of the nodes that may hold a config or data, and have not said so. A shard is founded when there are none.
+/// Names of nodes that may have an unreported configuration or data. Bootstrap waits until there are none.
 fn unheard_founders(view: &View<'_>) -> Vec<String> {
     let heard = view.answering().filter(|(seen, _)| view.wants(seen.node.ordinal)).count();
-    // The silent nodes of a new shard hold nothing. So it is founded as soon as enough nodes answer for acknowledged
-    // writes.
+    // The unresponsive nodes of a new shard have no state, so bootstrap as soon as enough nodes respond to
+    // acknowledge writes.
     if view.is_new && heard >= usize::from(view.spec.acknowledge.copies()).max(1) {
         let doubtful = view.nodes.iter().filter(|seen| seen.node.report.is_some());
         let stale = doubtful.filter(|seen| !seen.answers || seen.node.silent_ms >= FRESH_MS);
         return stale.map(|seen| seen.node.name.clone()).collect();
     }
-    // A silent node beyond the spec may hold a config, too. A node whose last answer is old may have accepted one since.
+    // An unresponsive surplus node may also have a configuration, and a node with a stale report may have
+    // accepted one since.
     let unheard = |seen: &&Seen<'_>| {
         let stale = seen.node.silent_ms >= FRESH_MS;
         if view.wants(seen.node.ordinal) { seen.answers && stale } else { !seen.answers || stale }

@@ -1,4 +1,4 @@
-//! Which slots should move so that no shard has much more data, or many more commands, than its share.
+//! Plans slot migrations so that no shard has much more than its share of data or commands.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use crate::plan::view::View;
 use crate::rebalance::{self, Move};
 use crate::slot::SlotSet;
 
-/// The wanted moves, if each shard has the slots that `owned` says.
+/// The desired migrations, given the slot assignment `owned`.
 ///
-/// A move that has begun goes on, even if the load of its slots has changed. Others begin only when the load of every slot
-/// is known, except those that empty a shard which is to be removed.
+/// A running migration continues even if the load of its slots has changed. New ones start only when every
+/// slot's load is known, except those that drain a retiring shard.
 pub(super) fn moves(measure: Measure, views: &[View<'_>], mut owned: BTreeMap<u16, SlotSet>) -> Vec<Move> {
     let Some(spec) = views.first().map(|view| view.spec) else { return Vec::new() };
     let mut moves = Vec::new();
@@ -43,7 +43,7 @@ pub(super) fn moves(measure: Measure, views: &[View<'_>], mut owned: BTreeMap<u1
     moves
 }
 
-/// The load of each shard and the number of its slots; `None` if slots are on their way, or a master has not reported its
+/// Each shard's load and slot count. `None` if slots are being migrated or a master has not reported its
 /// load.
 fn loads(
     measure: Measure,
@@ -65,7 +65,7 @@ fn pieces(
     views: &[View<'_>],
     owned: &BTreeMap<u16, SlotSet>,
 ) -> Option<BTreeMap<u16, Vec<Piece>>> {
-    // After a move both masters may report the slots. Then the report of the new one counts.
+    // After a migration, both masters may report the slots. Use the new owner's report.
     let taken = |slots: &SlotSet| {
         views.iter().any(|view| view.config.is_some_and(|config| config.slots.is_superset(slots)))
     };
@@ -79,7 +79,7 @@ fn pieces(
         }
         let elsewhere = given.filter(|slots| taken(slots)).fold(SlotSet::default(), SlotSet::union);
         for mut piece in Side::of(view)?.loads(measure)?.of(&told) {
-            // Slots that are on their way count for the shard that gets them.
+            // Slots being migrated count towards their target shard.
             while let Some(last) = piece.slots.last() {
                 let owns = |(_, own): &(&u16, &SlotSet)| own.contains(*last);
                 let itself = owned.get_key_value(&view.index).filter(owns);

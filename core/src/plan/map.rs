@@ -8,10 +8,11 @@ use crate::plan::view::{Seen, View};
 use crate::plan::voters::is_known;
 use crate::shard::{ClusterMap, ShardConfig};
 
-/// The map with its digest, and the answering nodes that have another map.
+/// Returns the map, its digest, and the responsive nodes whose map differs.
 pub(super) fn map(uid: &ClusterUid, shards: &[View<'_>]) -> (ClusterMap, String, Vec<NodeId>) {
     let nodes = || shards.iter().flat_map(|view| &view.nodes);
-    // A restarted node is known by its name until it answers. So its master learns the new address without delay.
+    // Identify a restarted node by name until it responds, so that its master learns the new address
+    // immediately.
     let id = |view: &View<'_>, seen: &Seen<'_>| {
         let members = view.config.iter().flat_map(|config| &config.members);
         let named = || members.clone().find(|member| member.name == seen.node.name).map(|member| member.id);
@@ -29,8 +30,8 @@ pub(super) fn map(uid: &ClusterUid, shards: &[View<'_>]) -> (ClusterMap, String,
     (map, current, targets)
 }
 
-/// A shard's config as other nodes should know it. Slots that the shard has just taken are left out until a majority of its
-/// voters knows of them, since its next master might not.
+/// A shard's configuration as published in the map. Newly received slots are omitted until a majority of its
+/// voters knows about them, because the next master otherwise might not.
 fn shown(view: &View<'_>) -> Option<ShardConfig> {
     let mut config = view.config?.clone();
     if !config.taken.is_empty() && !is_known(view) {

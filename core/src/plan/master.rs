@@ -1,4 +1,4 @@
-//! Finds out what became of a shard's master.
+//! Determines the state of a shard's master.
 
 use crate::control::{NodeReport, NodeState};
 use crate::plan::observed::{Presence, Vote};
@@ -6,7 +6,7 @@ use crate::plan::reason::Loss;
 use crate::plan::view::{Master, Seen, View, epoch_of};
 use crate::shard::ShardConfig;
 
-/// What became of the master of `config`, the newest config of the shard.
+/// Returns the state of the master in `config`, the shard's newest configuration.
 pub(super) fn find<'a>(view: &View<'a>, config: &ShardConfig) -> Master<'a> {
     let master = view.name_of(config, config.master);
     let superseded = |vote: Vote| {
@@ -21,8 +21,8 @@ pub(super) fn find<'a>(view: &View<'a>, config: &ShardConfig) -> Master<'a> {
     }
 }
 
-/// Whether the node that the witness voted for can never lead under this epoch. It would have been the first to get the
-/// config, but promised a newer epoch without having it.
+/// Whether the witness's candidate can never become master in that epoch. It would have been the first to
+/// receive the configuration, but promised a newer epoch before that happened.
 fn came_to_nothing(view: &View<'_>, vote: Vote) -> bool {
     let report = view.node(vote.master).and_then(|seen| seen.report);
     report.is_some_and(|report| epoch_of(report) < vote.epoch && report.promised > vote.epoch)
@@ -49,7 +49,8 @@ fn with_report<'a>(
     }
 }
 
-/// What became of a master without a report: another node has its name, or its process has not answered since it started.
+/// The state of a master with no report: either another node has taken its name, or it has not responded
+/// since it started.
 fn without_report<'a>(view: &View<'a>, master: String) -> Master<'a> {
     let Some(seen) = view.named(&master).filter(|seen| !seen.stray) else {
         return Master::Lost(Loss::Absent { master });

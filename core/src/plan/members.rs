@@ -1,4 +1,4 @@
-//! The members of a shard: their order, and which node feeds which.
+//! Orders a shard's members and assigns their upstreams.
 
 use crate::control::{DataState, Link, LinkState, NodeReport};
 use crate::id::NodeId;
@@ -7,7 +7,7 @@ use crate::plan::view::{Seen, View, ordinal_of};
 use crate::shard::{Member, ShardConfig};
 use crate::topology::{Fitness, Seat, Topology, assign_parents};
 
-/// The node as a member that has no parent yet.
+/// Builds a member with no upstream from a node's report.
 pub(super) fn member(report: &NodeReport) -> Member {
     Member { id: report.id, name: report.name.clone(), parent: None }
 }
@@ -18,10 +18,11 @@ pub(super) fn sorted(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// The topology that `config` can have: that of the spec, or a star.
+/// The topology to use for `config`: the spec's if possible, otherwise a star.
 ///
-/// Replicas that the master does not feed acknowledge nothing to it. So it feeds all of them if the config needs the
-/// acknowledgements of more replicas than it would feed otherwise, or of certain ones, as in an overlap.
+/// Only direct replicas send acknowledgements to the master. A star is therefore required if the
+/// configuration needs more acknowledgements than the fan-out allows, or needs them from specific replicas,
+/// as during an overlap.
 pub(super) fn topology(view: &View<'_>, config: &ShardConfig) -> Topology {
     let copies = usize::from(config.acknowledge.copies());
     let fed = view.spec.topology.fanout().saturating_add(1);
@@ -29,7 +30,7 @@ pub(super) fn topology(view: &View<'_>, config: &ShardConfig) -> Topology {
     if enough { view.spec.topology } else { Topology::Star }
 }
 
-/// `members` with the parents that they get below `master` under `config`.
+/// Assigns an upstream to each of `members`, with `master` at the root.
 pub(super) fn with_parents(
     view: &View<'_>,
     config: &ShardConfig,
@@ -46,8 +47,8 @@ pub(super) fn with_parents(
     members.into_iter().map(|member| Member { parent: parents.get(&member.id).copied(), ..member }).collect()
 }
 
-/// Whether a replica has had no connection to its parent for long, though the parent is in sync. The replicas below it get
-/// nothing either.
+/// Whether a replica has been disconnected from its in-sync upstream for too long. Its own replicas then
+/// receive nothing either.
 fn is_cut_off(view: &View<'_>, member: &Member) -> bool {
     let feeds = |id: NodeId| fitness(view.node(id)) == Fitness::Synced;
     let link = view.node(member.id).and_then(|seen| seen.report?.link.as_ref());
@@ -57,7 +58,7 @@ fn is_cut_off(view: &View<'_>, member: &Member) -> bool {
     member.parent.is_some_and(feeds) && link.is_some_and(silent)
 }
 
-/// Whether a node can feed others.
+/// How suitable a node is as an upstream.
 pub(super) fn fitness(seen: Option<&Seen<'_>>) -> Fitness {
     let up = seen.filter(|seen| seen.answers && !seen.leaving() && seen.node.presence != Presence::Exited);
     match up.and_then(|seen| seen.report) {

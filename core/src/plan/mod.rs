@@ -1,17 +1,20 @@
-//! The planner: from a spec and an observed state to the wanted workloads, and at most one next step for each shard.
+//! The planner. Given a spec and an observed state, it computes the desired workloads and at most one next
+//! step per shard.
 //!
-//! The planner is pure, and remembers nothing: every pass starts from what is seen now. A change of master takes several
-//! passes (ask for promises, then send the config). Each pass can be repeated, or left to another operator.
+//! The planner is pure and stateless: every pass starts from the current observation. A failover or
+//! switchover takes several passes (request promises, then send the configuration). Any pass can be repeated
+//! or taken over by another operator.
 //!
-//! Modules that say what is true of a shard import none that decide what to do. [`plan`] calls them in this order.
+//! Modules that derive facts about a shard never import modules that make decisions. [`plan`] calls the two
+//! groups in that order.
 
-// What goes in, and what comes out.
+// Inputs and outputs.
 mod condition;
 mod observed;
 mod reason;
 mod step;
 
-// Facts: what is true of a shard. `survey` puts them together.
+// Facts about a shard, combined by `survey`.
 mod claims;
 mod exposure;
 mod free;
@@ -25,7 +28,7 @@ mod survey;
 mod view;
 mod voters;
 
-// Decisions: what is to be done.
+// Decisions.
 mod adoption;
 mod change;
 mod election;
@@ -45,7 +48,7 @@ mod switchover;
 mod transfer;
 mod workload;
 
-// What users see of a plan, and a second opinion on it for tests.
+// User-facing status, and independent safety checks for tests.
 pub mod check;
 mod progress;
 mod shard_status;
@@ -70,24 +73,24 @@ use next::Candidates;
 use schedule::Stage;
 use survey::survey;
 
-/// The next step of a shard as its nodes plan it if no operator does. They replace a master that is lost or should go, and
-/// tell each other the config; they change nothing else. `None` if neither is needed.
+/// A shard's next step as planned by its own nodes in the operator's absence. Nodes only replace a lost or
+/// departing master and distribute the configuration. Returns `None` if neither is needed.
 #[must_use]
 pub fn succeed(spec: &ClusterSpec, observed: &Observed, shard: u16) -> Option<Step> {
     let views = survey(spec, observed);
     views.iter().find(|view| view.index == shard).and_then(next::succeed)
 }
 
-/// The wanted workloads, and the next step of every shard.
+/// Computes the desired workloads and every shard's next step.
 #[must_use]
 pub fn plan(spec: &ClusterSpec, observed: &Observed) -> Plan {
-    // What is true of the shards.
+    // Gather facts about the shards.
     let mut shards = survey(spec, observed);
     claims::find(&mut shards);
     spread::find(&mut shards);
     let free = Free::of(&shards);
 
-    // What each shard could do, and which slots move.
+    // Find each shard's candidate steps, and the slots to migrate.
     let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
     let moves = transfer::moves(&shards);
     let hindrance = preflight::hindrance(&shards, &moves);

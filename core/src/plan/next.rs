@@ -1,12 +1,13 @@
-//! The next step of a shard. It is chosen here, and nowhere else.
+//! The single place where a shard's next step is chosen.
 //!
-//! A shard without a master needs one first: no client can write, and all other steps need a master. After that, two lists
-//! name the candidates in order of priority, and say of each why it comes before the next one:
+//! Getting a master comes first, because writes and all other steps depend on one. After that, two lists give
+//! the candidate steps in priority order, with the reason for each position:
 //!
-//! 1. [`needed`]: what the shard itself needs. The first candidate wins, even if the shard can only wait for it.
-//! 2. [`Candidates::pick`]: what can be done while the shard waits. Nodes are restarted, and slots move.
+//! 1. [`needed`]: what the shard itself needs. The first candidate wins, even if it is only a wait.
+//! 2. [`Candidates::pick`]: what can be done while the shard waits, namely node restarts and slot migration.
 //!
-//! One list would not do: a wait holds up the later candidates of the first list, but not those of the second.
+//! There are two lists because a wait blocks the later candidates in the first list, but not those in the
+//! second.
 
 use crate::control::NodeReport;
 use crate::plan::free::Free;
@@ -18,10 +19,11 @@ use crate::plan::view::{Master, Seen, View};
 use crate::plan::{adoption, change, election, founding, rollout, spare, workload};
 use crate::shard::ShardConfig;
 
-/// What a shard with a serving master needs; `None` if the shard is as specified. Restarts and moves of slots are decided elsewhere.
+/// The step needed by a shard with a serving master, or `None` if it matches the spec. Restarts and slot
+/// migrations are decided elsewhere.
 ///
-/// `all` are the shards of the cluster. It is `None` where nodes plan without an operator: they see only their own shard,
-/// and change nothing but its master.
+/// `all` holds all shards of the cluster. It is `None` when nodes plan without an operator, in which case
+/// they see only their own shard and change only its master.
 fn needed(
     view: &View<'_>,
     all: Option<&[View<'_>]>,
@@ -33,20 +35,25 @@ fn needed(
     let switch_over =
         |is: fn(&Switchover) -> bool| due.as_ref().filter(|due| is(due)).map(|due| due.step.clone());
     let candidates: [&dyn Fn() -> Option<Step>; 8] = [
-        // Switch over from a master that stops or cannot write. Its clients wait, and changes of members can take long.
+        // Switch over from a master that is stopping or cannot write. Clients are blocked, and membership
+        // changes can be slow.
         &|| switch_over(|due| !due.can_wait && !due.step.is_idle()),
-        // Change the config. Every node gets the new one, so none has to be notified of the present one first.
+        // Change the configuration. Every node receives the new one, so there is no need to send the current
+        // one first.
         &|| all.and_then(|all| change::reconfigure(view, all, config, master)),
-        // Notify nodes of the present config. Without it they confirm no writes, and a master stays until its writes are
-        // confirmed.
+        // Distribute the current configuration. Nodes need it to acknowledge writes, and a master does not
+        // step down until its writes are acknowledged.
         &|| inform_able(view, config),
-        // Switch over for any other reason. As long as a disk is full, the next candidate comes up in every pass.
+        // Switch over for any other reason. This must precede the next candidate, which recurs in every pass
+        // while a disk is full.
         &|| switch_over(|due| !due.step.is_idle()),
-        // Notify nodes whose disks refused the present config. One of them may be the successor that is awaited.
+        // Retry nodes that failed to persist the current configuration. One of them may be the awaited
+        // successor.
         &|| inform(view, config),
-        // Wait for a successor. A master that should go is not cut over from its source.
+        // Wait for a successor. A departing master does not cut over from its source.
         &|| switch_over(|_| true),
-        // Follow a source, or be cut over from it. The shard takes no writes yet: that matters more than a missing node.
+        // Replicate from a source or cut over. The shard accepts no writes yet, which matters more than a
+        // missing node.
         &|| all.and_then(|all| adoption::next(view, all, config, report)),
         // Wait for whatever else the shard lacks.
         &|| all.and_then(|_| lacking(view, config, master, report)).map(Step::Wait),
@@ -67,33 +74,39 @@ pub(super) struct Candidates {
 }
 
 impl Candidates {
-    /// Picks the next step. `moving` is the shard's part in a move of slots, and `held_up` says why its slots do not move.
+    /// Picks the next step. `moving` is the shard's step in a slot migration, and `held_up` explains why its
+    /// migration is blocked.
     pub fn pick(&self, moving: Option<&Step>, held_up: Option<&Step>) -> Step {
         let own = Some(&self.own);
         let candidates = [
-            // Go on with a move if the nodes have agreed to a new epoch for it. Else a config without the move would take that epoch.
+            // Continue a migration if the nodes have promised a new epoch for it. Otherwise a configuration
+            // without the migration would use up that epoch.
             moving.filter(|_| only_renews(&self.own)),
-            // Do what the shard itself needs, or wait if its clients wait, too. Restarts and moves could only delay that.
+            // Do what the shard itself needs, including waits that block clients. Restarts and migrations
+            // would only delay it.
             own.filter(|own| !own.is_idle()),
             // Restart a node that cannot become ready. The shard may be waiting for this very node.
             self.repair.as_ref(),
-            // Restart an outdated node, if the shard waits for nothing. Slots do not move between different releases.
+            // Restart an outdated node if the shard is otherwise settled. Slots cannot migrate between
+            // different releases.
             self.renewal.as_ref(),
             // Move slots. This is the last action: the candidates below only choose the reason that users see.
             moving.filter(|step| matches!(step, Step::Do(..))),
-            // Say that another node answers in the place of a missing one. That explains why the shard waits for it.
+            // Report a stray node at a missing node's address, since that explains the wait.
             self.stray.as_ref(),
-            // Say what the shard waits for. It matters more to users than a move, which goes on by itself.
+            // Report what the shard is waiting for. This matters more to users than a migration, which
+            // proceeds automatically.
             own.filter(|own| **own != Step::Nothing),
-            // Say what a move waits for. It shows that slots are not held up.
+            // Report what a migration is waiting for, to show that it is not blocked.
             moving,
-            // Say why slots do not move, or that the shard will be removed.
+            // Report why migration is blocked, or that the shard will be removed.
             held_up,
         ];
         candidates.into_iter().flatten().next().cloned().unwrap_or(Step::Nothing)
     }
 
-    /// The candidates of a shard. `all` are the shards of the cluster, and `free` the slots that none of them has.
+    /// Computes a shard's candidate steps. `all` holds all shards of the cluster, and `free` the unassigned
+    /// slots.
     pub fn of(view: &View<'_>, all: &[View<'_>], free: &Free) -> Self {
         let own = own(view, all, free);
         let is_settled = matches!(own, Step::Nothing | Step::Wait(Reason::FollowsSource { .. }));
@@ -109,7 +122,7 @@ impl Candidates {
         }
     }
 
-    /// Whether the shard has time to begin a move of slots.
+    /// Whether the shard is free to start a slot migration.
     pub fn is_free(&self) -> bool {
         let step = self.pick(None, None);
         step == Step::Nothing || only_renews(&step)
@@ -140,7 +153,7 @@ fn own(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     step.unwrap_or(Step::Nothing)
 }
 
-/// The next step of a shard as its nodes plan it, if no operator does.
+/// A shard's next step as planned by its own nodes in the operator's absence.
 pub(super) fn succeed(view: &View<'_>) -> Option<Step> {
     let config = view.config?;
     match view.master.as_ref()? {
@@ -163,7 +176,7 @@ fn only_renews(step: &Step) -> bool {
     }
 }
 
-/// What a shard lacks that only time or a user can bring; `None` if it lacks nothing.
+/// Returns any remaining problem that only waiting or user action can resolve.
 fn lacking(view: &View<'_>, config: &ShardConfig, master: &Seen<'_>, report: &NodeReport) -> Option<Reason> {
     let nodes = view.disk_errors();
     if !nodes.is_empty() {
@@ -185,10 +198,10 @@ fn lacking(view: &View<'_>, config: &ShardConfig, master: &Seen<'_>, report: &No
     }
 }
 
-/// Names a node of another cluster or shard that answers at the address of one of this shard.
+/// Reports a node of another cluster or shard that responds at the address of one of this shard's nodes.
 fn stray(view: &View<'_>) -> Option<Reason> {
     let seen = view.nodes.iter().find(|seen| seen.stray)?;
     let report = seen.node.report.as_ref()?;
-    let found = format!("{} of shard {} of cluster {}", report.name, report.shard, report.uid);
+    let found = format!("{} in shard {} of cluster {}", report.name, report.shard, report.uid);
     Some(Reason::StrayNode { node: seen.node.name.clone(), found })
 }

@@ -1,5 +1,5 @@
-//! What keeps slots from moving: a user, clients that need a single server, too little memory, nodes of different
-//! releases, or a master that external clients do not reach.
+//! Preflight checks for slot migration. It can be blocked by a user's pause, clients that need a single
+//! server, insufficient memory, mixed releases, or a master that external clients cannot reach.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use crate::plan::side::Side;
 use crate::plan::view::View;
 use crate::rebalance::{Move, SingleServerClients, Strategy};
 
-/// Slots go to a second shard only if no client has used keys of several slots together for so long.
+/// Slots migrate to a second shard only if there has been no cross-slot request for this long.
 const ABSENT_MS: u64 = 10 * 60 * 1000;
 
-/// Why no further moves begin; `None` if they may.
+/// Why no new migrations may start, or `None` if they may.
 pub(super) fn hindrance(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     let spec = views.first().map(|view| view.spec).filter(|_| !moves.is_empty())?;
-    // Memory can only run short if there are to be fewer shards, or if slots are dealt out by commands. Otherwise slots go
-    // to new, empty shards, or to those with less data.
+    // Memory can run short only when scaling in or balancing by commands. Otherwise slots go to new, empty
+    // shards or to shards with less data.
     let retires = moves.iter().any(|one| one.from >= spec.shards);
     let is_checked = retires || spec.rebalance.strategy == Strategy::Commands;
     let lacks = is_checked.then(|| shortage(views, moves)).flatten();
@@ -28,7 +28,7 @@ pub(super) fn hindrance(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
         .or_else(|| not_exposed(views, moves))
 }
 
-/// The first master that should get slots whose external clients could not follow.
+/// Finds the first target master that the source's external clients could not reach.
 fn not_exposed(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     let masters: BTreeMap<_, _> =
         views.iter().filter_map(|view| Some((view.index, view.node(view.config?.master)?))).collect();
@@ -38,7 +38,7 @@ fn not_exposed(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     })
 }
 
-/// What clients do with a shard now that they could not do any more after it has given slots away.
+/// Detects current client usage that would stop working once the shard gives away slots.
 fn single_server(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     let choice = views.first()?.spec.rebalance.single_server_clients;
     let sides = moves.iter().filter_map(|one| Side::find(views, one.from));
@@ -49,8 +49,8 @@ fn single_server(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     database.or(clients.map(|ago_ms| Reason::SingleServerClients { ago_ms }))
 }
 
-/// Whether nodes of different releases would have to send each other slots, which they do not. Other clusters renew their
-/// nodes first. Nodes that hold the only copy of their data in memory may stay at an older release for long.
+/// Detects mixed releases, between which slots cannot migrate. Applies only to single-node, in-memory shards,
+/// which may stay on an older release for a long time. Other clusters upgrade their nodes first.
 fn of_two_releases(views: &[View<'_>]) -> Option<Reason> {
     let spec = views.first().map(|view| view.spec)?;
     let mut versions = views.iter().flat_map(View::answering).map(|(_, report)| &report.version);
@@ -59,7 +59,8 @@ fn of_two_releases(views: &[View<'_>]) -> Option<Reason> {
     differ.then_some(Reason::ReleasesDiffer)
 }
 
-/// The shard that would lack most memory after the moves. Each slot is counted with the average size of its shard's slots.
+/// Finds the shard with the largest memory shortfall after the migrations. Slot sizes are estimated from
+/// their shard's average.
 fn shortage(views: &[View<'_>], moves: &[Move]) -> Option<Reason> {
     let mut incoming: BTreeMap<u16, u64> = BTreeMap::new();
     for one in moves {

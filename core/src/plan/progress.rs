@@ -1,4 +1,4 @@
-//! How the status shows slots that move.
+//! Status reporting for slot migrations.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,36 +11,36 @@ use crate::rebalance::Move;
 use crate::shard::ShardConfig;
 use crate::slot::SlotSet;
 
-/// Slots that move together, or did so a moment ago.
+/// A running or recently finished slot migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStatus {
-    /// Which slots.
+    /// The slots being migrated.
     pub slots: SlotSet,
-    /// Index of the shard that had them.
+    /// Index of the source shard.
     pub from: u16,
-    /// Index of the shard that gets them.
+    /// Index of the target shard.
     pub to: u16,
-    /// The stage of the move.
+    /// The stage of the migration.
     pub state: MoveState,
     /// How much of the data was sent.
     pub progress: Progress,
 }
 
-/// The stage of a move of slots.
+/// The stage of a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub enum MoveState {
-    /// The old shard sends their keys, and serves them.
+    /// The source shard is copying the keys to the target and still serves the slots.
     Copying,
-    /// They change their owner: requests for them wait for a moment.
+    /// Ownership is being transferred. Requests for the slots are briefly delayed.
     Switching,
-    /// The new shard serves them, and the old one deletes its keys.
+    /// The target shard serves the slots, and the source is deleting its copy of the keys.
     Completing,
-    /// The move is over.
+    /// The migration is complete.
     Done,
 }
 
-/// The moves that are under way.
+/// The migrations in progress.
 pub(super) fn moves(observed: &Observed, plan: &Plan) -> Vec<MoveStatus> {
     plan.under_way.iter().map(|one| move_status(observed, plan, one)).collect()
 }
@@ -61,7 +61,7 @@ fn move_status(observed: &Observed, plan: &Plan, one: &Move) -> MoveStatus {
         _ if export.is_some_and(|export| export.held.is_some()) => MoveState::Switching,
         _ => MoveState::Copying,
     };
-    // The export ends a little earlier than the move.
+    // The export finishes slightly before the migration does.
     let moved = source.and_then(|report| report.moved.as_ref()).filter(|moved| moved.slots == slots);
     let progress = export.map(|export| export.progress).or(moved.map(|moved| moved.progress));
     let progress = progress.unwrap_or_default();
@@ -73,7 +73,7 @@ fn master_report<'a>(observed: &'a Observed, config: &ShardConfig) -> Option<&'a
     nodes.filter_map(|node| node.report.as_ref()).find(|report| report.id == config.master)
 }
 
-/// The condition `Rebalancing`; `None` if no slot is to move.
+/// The `Rebalancing` condition, or `None` if no slots need to migrate.
 pub(super) fn rebalancing(plan: &Plan, moves: &[MoveStatus]) -> Option<Condition> {
     const SHOWN: usize = 3;
     let slots: usize = plan.moves.iter().map(|one| one.slots.len()).sum();
@@ -87,17 +87,17 @@ pub(super) fn rebalancing(plan: &Plan, moves: &[MoveStatus]) -> Option<Condition
     };
     let (reason, now) = match &plan.hindrance {
         Some(hindrance) if moves.is_empty() => (hindrance.code(), hindrance.to_string()),
-        _ => ("MovingSlots", format!("now {}{more}", shown.join("; "))),
+        _ => ("MovingSlots", format!("now migrating {}{more}", shown.join("; "))),
     };
     let status = plan.hindrance.is_none() || !moves.is_empty();
-    let message = format!("{slots} slots are still to move: {now}");
+    let message = format!("{slots} slots left to migrate: {now}");
     Some(Condition { kind: ConditionKind::Rebalancing, status, reason: reason.to_owned(), message })
 }
 
 fn describe(one: &MoveStatus) -> String {
     let MoveStatus { slots, from, to, state, progress } = one;
     let far = match progress.done_bytes.saturating_mul(100).checked_div(progress.total_bytes) {
-        Some(percent) if *state == MoveState::Copying => format!(", {} % of them sent", percent.min(100)),
+        Some(percent) if *state == MoveState::Copying => format!(", {}% sent", percent.min(100)),
         _ => String::new(),
     };
     format!("{} from shard {from} to shard {to}{far}", slots.len())

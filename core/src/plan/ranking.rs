@@ -9,10 +9,12 @@ use crate::plan::observed::Template;
 use crate::plan::view::Seen;
 use crate::plan::voters::Voters;
 
-/// The voter that should lead; `None` if no answering voter is known to have every acknowledged write.
+/// The voter that should become master, or `None` if no responsive voter is known to have every acknowledged
+/// write.
 ///
-/// Data that were loaded from disk after a restart may lack the last writes. So such a node may lead only if all voters
-/// answer. Then its data count as much as live data: a replica that was cut off for long has less than a restarted master.
+/// Data loaded from disk after a restart may be missing the last writes, so such a node is eligible only if
+/// all voters respond. Its data then ranks equally with live data, since a long-partitioned replica has less
+/// than a restarted master.
 pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a NodeReport)> {
     let may_lead = |report: &NodeReport| match report.data {
         DataState::Live => true,
@@ -26,7 +28,7 @@ pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a
     eligible.max_by_key(|(seen, report)| rank(voters, seen, report)).copied()
 }
 
-/// The answering voters, the best one last.
+/// The responsive voters, from worst to best.
 pub(super) fn ranked<'v, 'a>(voters: &Voters<'v, 'a>) -> Vec<(&'v Seen<'a>, &'a NodeReport)> {
     let mut answering = voters.answering.clone();
     answering.sort_by_key(|(seen, report)| rank(voters, seen, report));
@@ -45,7 +47,7 @@ pub(super) fn history_epoch(voters: &Voters<'_, '_>, report: &NodeReport) -> Epo
     same.map(|(_, other)| other.write_epoch).max().unwrap_or(report.write_epoch)
 }
 
-/// The order of candidates: the data decide first, and everything else only between equal copies.
+/// The sort key for candidates. Data recency comes first; everything else only breaks ties.
 fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl Ord + use<> {
     let ordinal = seen.node.ordinal;
     let has_data = report.data >= DataState::Restored;
@@ -60,7 +62,7 @@ fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl O
     // Any node can get the rest of the source's stream, so its offset does not matter much.
     let first = if voters.follows && epoch == Epoch(0) { 0 } else { offset };
     let data = (has_data, epoch, first, report.data);
-    // If an election has begun for one of two equal candidates, it goes on with this one.
+    // Between otherwise equal candidates, prefer the one whose election has already started.
     let begun = voters.view.known_epoch().is_for(ordinal);
     (data, healthy, stays, wanted, asked, current, external, preferred, offset, begun, Reverse(ordinal))
 }

@@ -1,7 +1,9 @@
-//! Restarts of nodes that were started from an older spec (image, resources, directives that need a restart).
+//! Rolling restarts of nodes that were started from an older spec (image, resources, or directives that need
+//! a restart).
 //!
-//! Nodes are restarted one at a time: replicas first, and the master after it has switched over. Each restart waits until
-//! all other nodes are in sync. So a shard never lacks more than one node, and a bad spec breaks only one replica.
+//! Nodes restart one at a time: replicas first, then the master after a switchover. Each restart waits until
+//! all other nodes are in sync, so a shard is never missing more than one node, and a bad spec breaks only
+//! one replica.
 
 use crate::control::NodeReport;
 use crate::plan::observed::Template;
@@ -10,22 +12,23 @@ use crate::plan::step::{Action, Step};
 use crate::plan::view::{Seen, View};
 use crate::shard::ShardConfig;
 
-/// How many bytes a replica in sync may lag: more than a busy master sends between two reports, and far less than a replica
-/// lacks that comes back.
+/// Maximum lag in bytes for a replica to count as in sync. More than a busy master sends between two reports,
+/// but far less than the lag of a rejoining replica.
 const MAX_LAG: u64 = 64 << 20;
 
-/// For how long a name may lead to the old address of a pod, in milliseconds: the DNS of Kubernetes keeps answers for 30 s.
+/// How long a name may still resolve to a pod's old address, in milliseconds. Kubernetes DNS caches records
+/// for 30 s.
 const DNS_MS: u64 = 32_000;
 
-/// Restarts a node that was started from an older spec and cannot become ready, such as one with a bad image. It runs
-/// nothing that could be lost. `None` if there is no such node.
+/// Restarts an outdated node that cannot become ready, for example because of a bad image. Such a node has
+/// nothing to lose. Returns `None` if there is none.
 pub(super) fn repair(view: &View<'_>) -> Option<Step> {
     let stuck = |seen: &&Seen<'_>| seen.node.template == Template::Stuck && !seen.answers && !seen.leaving();
     view.nodes.iter().find(stuck).map(|seen| restart(seen, |node| Reason::Replacing { node }))
 }
 
-/// Restarts the next outdated node that does not lead, if all nodes are in sync. When only the master is left, says whose name
-/// it waits for.
+/// Restarts the next outdated replica if all nodes are in sync. When only the master is left, reports any DNS
+/// update that it is waiting for.
 pub(super) fn renew(view: &View<'_>) -> Option<Step> {
     let config = view.config?;
     let Some(seen) = next(view, config) else {
@@ -41,10 +44,11 @@ fn restart(seen: &Seen<'_>, reason: impl Fn(String) -> Reason) -> Step {
     Step::Do(Action::Replace { node: node.clone(), template: seen.node.template }, reason(node))
 }
 
-/// The outdated replica with the highest ordinal, if all nodes are in sync. One whose sidecar fails goes first.
+/// The outdated replica with the highest ordinal, if all nodes are in sync. A replica with a failing sidecar
+/// goes first.
 ///
-/// The only node of a shard has no successor. It may be restarted itself if its data is on a volume; if not, a second node
-/// takes over first (`spare.rs`).
+/// A shard's only node has no successor. It is restarted in place if its data is on a volume; otherwise a
+/// second node takes over first (`spare.rs`).
 fn next<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>> {
     let alone = view.spec.nodes_per_shard() == 1 && view.spec.durable;
     let may_go = |seen: &&Seen<'_>| is_outdated(seen) && (alone || seen.id() != Some(config.master));
@@ -56,8 +60,8 @@ fn next<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>
     all_in_sync(view, config).then_some(found)
 }
 
-/// The departure of a serving master that is the only outdated node, once all nodes are in sync. A master that already
-/// holds writes for the switchover goes in any case.
+/// Returns a departure if the serving master is the last outdated node and all nodes are in sync. A master
+/// that has already paused writes for the switchover steps down regardless.
 pub(super) fn departure(
     view: &View<'_>,
     config: &ShardConfig,
@@ -70,7 +74,8 @@ pub(super) fn departure(
     may_go.then(|| Departure::Outdated { master: master.node.name.clone() })
 }
 
-/// A restarted node that clients may not find yet, because they connect by host name.
+/// Finds a restarted node whose host name may not resolve to its new address yet, if clients connect by host
+/// name.
 fn unresolved<'v, 'a>(view: &'v View<'a>) -> Option<&'v Seen<'a>> {
     view.spec
         .config
@@ -87,8 +92,9 @@ fn is_outdated(seen: &Seen<'_>) -> bool {
     seen.node.template != Template::Current
 }
 
-/// Whether the shard has exactly the specified nodes, none is about to go, and each does what the config says and has
-/// nearly all of the master's data. A renewed node whose sidecar fails does not count: the new spec may be the cause.
+/// Whether the shard has exactly the specified nodes, none is terminating, and each is in its configured role
+/// and nearly caught up. An updated node with a failing sidecar does not count, because the new spec may be
+/// the cause.
 fn all_in_sync(view: &View<'_>, config: &ShardConfig) -> bool {
     let Some(master) = view.node(config.master).and_then(|seen| seen.report) else { return false };
     let as_specified = view.nodes.len() == usize::from(view.nodes_wanted())

@@ -1,5 +1,5 @@
-//! Which moves of slots are under way, and which begin. A shard takes part in one move at a time, and the spec limits the
-//! number of moves.
+//! Schedules slot migrations. A shard takes part in only one at a time, and the spec limits how many run
+//! concurrently.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use crate::rebalance::Move;
 use crate::shard::{ShardConfig, Transfer};
 use crate::slot::SlotSet;
 
-/// A move that is under way, or is to begin.
+/// A migration that is running or about to start.
 pub(super) enum Stage<'a> {
     /// The source has given the slots away, and still has the certificate.
     Given(&'a Transfer),
-    /// Only the target, whose config this is, still has the certificate.
+    /// Only the target still has the certificate. Includes the target's configuration.
     Taken(&'a ShardConfig, &'a Transfer),
     /// The source owns the slots.
     Copying(Move),
 }
 
 impl Stage<'_> {
-    /// The slots, the shard that has or had them, and the shard that gets them.
+    /// The slots, the source shard and the target shard.
     pub(super) fn route(&self) -> (&SlotSet, u16, u16) {
         match self {
             Self::Given(transfer) | Self::Taken(_, transfer) => (&transfer.slots, transfer.from, transfer.to),
@@ -28,16 +28,17 @@ impl Stage<'_> {
         }
     }
 
-    /// The slots and their way, as a [`Move`].
+    /// The slots, source and target as a [`Move`].
     pub(super) fn batch(&self) -> Move {
         let (slots, from, to) = self.route();
         Move { slots: slots.clone(), from, to }
     }
 }
 
-/// The moves that are under way or begin now, the oldest first. `wanted` are all moves that are still to be made.
+/// Returns the migrations that are running or should start now, oldest first. `wanted` lists all outstanding
+/// migrations.
 ///
-/// A move that has begun goes on as long as it is wanted. If moves are `hindered`, no other one begins.
+/// A running migration continues as long as it is wanted. If `hindered` is set, no new ones start.
 pub(super) fn schedule<'a>(views: &[View<'a>], wanted: &[Move], hindered: bool) -> Vec<Stage<'a>> {
     let Some(spec) = views.first().map(|view| &view.spec.rebalance) else { return Vec::new() };
     let mut stages = Stages::default();
@@ -53,7 +54,8 @@ pub(super) fn schedule<'a>(views: &[View<'a>], wanted: &[Move], hindered: bool) 
         let covers = |one: &&Move| (one.from, one.to) == (from, to) && one.slots.is_superset(&import.slots);
         match wanted.iter().find(covers).filter(|_| goes_on) {
             Some(_) => stages.add(Stage::Copying(Move { slots: import.slots.clone(), from, to })),
-            // Nobody wants this import any more. Its master gives it up before it takes part in another move.
+            // This import is no longer wanted. The master must cancel it before taking part in another
+            // migration.
             None => _ = stages.busy.insert(to),
         }
     }

@@ -1,4 +1,4 @@
-//! The plan for one shard: its next step, and how the shard is.
+//! The plan for one shard: its next step and its health.
 
 use crate::control::DataState;
 use crate::id::Epoch;
@@ -7,7 +7,7 @@ use crate::plan::step::{Action, ShardPlan, Step};
 use crate::plan::view::View;
 use crate::plan::{switchover, voters, workload};
 
-/// The plan for a shard that takes this step next.
+/// Builds a shard's plan around its next step.
 pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
     let leads = view.config.zip(view.serving()).filter(|_| !workload::is_gone(view));
     let follows = leads.is_some_and(|(config, _)| config.source.is_some());
@@ -35,13 +35,14 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
     }
 }
 
-/// Whether the step brings a config that takes the vote of the witness. The first config of a shard always does.
+/// Whether the step installs a configuration that needs the witness's vote. A shard's first configuration
+/// always does.
 fn needs_vote(view: &View<'_>, step: &Step) -> bool {
     let Step::Do(Action::Accept { config: new, .. }, _) = step else { return false };
     view.config.is_none_or(|old| voters::need_witness(view, old, new))
 }
 
-/// Whether the node with this name starts for the first time: it is no member yet, or it is copying its first data.
+/// Whether the named node is new: not yet a member, or still in its initial sync.
 fn is_new(view: &View<'_>, name: &str) -> bool {
     let members = view.config.map(|config| config.members.as_slice()).unwrap_or_default();
     let Some(member) = members.iter().find(|member| member.name == name) else { return true };

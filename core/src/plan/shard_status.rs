@@ -1,6 +1,6 @@
-//! How the shards and their nodes are, as users read it: `status.shards` of a KvCluster. The operator stores these types as they are, so
-//! that their doc comments are what `kubectl explain` shows. Ids and slots are plain text: a status that somebody changed by hand can
-//! still be read.
+//! The user-facing status of shards and nodes (`status.shards` in a KvCluster). The operator stores these
+//! types directly, so their doc comments appear in `kubectl explain`. IDs and slots are plain strings, so
+//! that a manually edited status can still be parsed.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,15 +12,16 @@ use crate::plan::observed::Presence;
 use crate::plan::view::{View, is_following};
 use crate::shard::{Role, ShardConfig};
 
-/// A shard.
+/// Status of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct ShardStatus {
-    /// Index of the shard, from 0.
+    /// Index of the shard, starting at 0.
     pub index: u16,
 
-    /// Epoch of the shard's config. It grows with every change of the config; 0 before the shard is founded.
+    /// Epoch of the shard configuration. Increases with every configuration change; 0 until the shard is
+    /// bootstrapped.
     #[serde(default)]
     pub epoch: u64,
 
@@ -32,16 +33,17 @@ pub struct ShardStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slots: Vec<String>,
 
-    /// The size of the shard's data and the load on its master, as the master reported them when the status was written; absent
-    /// before the shard has a master.
+    /// The shard's data size and its master's load as of the last status update. Absent until the shard has a
+    /// master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<ShardUsage>,
 
-    /// The server that the shard follows; absent if the shard has data of its own.
+    /// The external server that the shard replicates from. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,
 
-    /// The nodes in order of their name. A cluster of more than 1000 nodes shows only those that are not well, and 200 at most.
+    /// The shard's nodes, sorted by name. In a cluster with more than 1000 nodes, only unhealthy nodes are
+    /// listed, up to 200.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "schema",
@@ -58,13 +60,13 @@ pub struct ShardUsage {
     /// Number of keys.
     pub keys: u64,
 
-    /// Bytes of keys and values.
+    /// Total size of keys and values in bytes.
     pub data_bytes: u64,
 
-    /// Bytes that count against `maxmemory`. With tiering, also those of the values on the volume.
+    /// Bytes that count against `maxmemory`. With tiering, includes values stored on the volume.
     pub used_bytes: u64,
 
-    /// `maxmemory` in bytes; absent for no limit. With tiering, also the room for values on the volume.
+    /// `maxmemory` in bytes; absent if unlimited. With tiering, includes the volume's capacity for values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
 
@@ -72,7 +74,7 @@ pub struct ShardUsage {
     pub commands_per_second: u64,
 }
 
-/// The server that a shard follows until the cut-over.
+/// The external server that a shard replicates from until the cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -80,20 +82,20 @@ pub struct SourceStatus {
     /// Host and port of the server.
     pub address: String,
 
-    /// Whether the shard has the server's data, and receives its changes.
+    /// Whether the initial sync is complete and the shard is receiving the server's changes.
     #[serde(default)]
     pub following: bool,
 
-    /// Bytes of the server's replication stream that are still to come; absent while that is not known.
+    /// Replication lag behind the server in bytes; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<u64>,
 
-    /// What is wrong with the connection, or prevents the cut-over.
+    /// Describes a connection problem, or whatever is preventing the cutover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// A node.
+/// Status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -101,16 +103,16 @@ pub struct NodeStatus {
     /// Name of the node and of its pod.
     pub name: String,
 
-    /// The node's random id; absent if the node never answered.
+    /// The node's random ID; absent if the node has never responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
 
-    /// Whether the node is the shard's writer or a copy; absent if it is no member of the shard yet.
+    /// Master or Replica; absent if the node has not joined the shard yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(schema_with = "role_schema"))]
     pub role: Option<Role>,
 
-    /// Name of the node that feeds this one; absent for a master.
+    /// Name of the node that this one replicates from; absent for a master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
 
@@ -118,48 +120,48 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external: Option<String>,
 
-    /// What the node does at present.
+    /// The node's current state.
     pub state: NodeHealth,
 
-    /// What is wrong with the node: which others it does not answer, why it answers nobody (ended, frozen, not reached), or that its disk takes
-    /// no writes. Absent if nothing is wrong.
+    /// Describes a problem with the node: which peers cannot reach it, why it is unresponsive (exited, frozen
+    /// or unreachable), or a disk write error. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 
-    /// Bytes of the replication stream that the node has written or applied.
+    /// The node's replication offset in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
 
-    /// Bytes of the replication stream by which the node is behind its master; absent for a master.
+    /// Replication lag behind the master in bytes; absent for a master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<u64>,
 
-    /// For how long the node has been behind its parent, such as `3ms`; absent for a master.
+    /// How long the node has been behind its upstream, such as `3ms`; absent for a master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<String>,
 }
 
-/// What a node does at present.
+/// A node's current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub enum NodeHealth {
-    /// It serves clients, or copies the stream of its parent.
+    /// The node is serving clients or replicating from its upstream.
     Ready,
-    /// It copies the data of its parent, or connects to it.
+    /// The node is connecting to its upstream or performing a full resync.
     Syncing,
-    /// It answers, and waits for its place in the shard.
+    /// The node is running and waiting to be assigned a role in the shard.
     Joining,
-    /// It promised a newer epoch, and waits for the shard's config of that epoch.
+    /// The node has promised a newer epoch and is waiting for that epoch's shard configuration.
     Fenced,
-    /// Its process does not run yet, or has not answered yet.
+    /// The node has not started or has not responded yet.
     Starting,
-    /// It cannot write to its disk.
+    /// The node cannot write to its disk.
     DiskFull,
-    /// It is being deleted.
+    /// The node is being deleted.
     Leaving,
-    /// It does not answer, its process has ended, or it is not there.
+    /// The node is unresponsive, has exited or does not exist.
     Down,
-    /// Another node answers in its place.
+    /// A different node responds at this node's address.
     Stray,
 }
 

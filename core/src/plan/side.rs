@@ -1,4 +1,4 @@
-//! A serving shard, as moves of slots see it: what its master and replicas have, and how far a move is.
+//! A serving shard as the source or target of a slot migration: its replication state and migration progress.
 
 use crate::control::{Completion, DataState, ImportReport, NodeReport, SingleServerUse, Usage};
 use crate::id::NodeId;
@@ -8,7 +8,7 @@ use crate::quorum::Electorate;
 use crate::shard::ShardConfig;
 use crate::slot::SlotSet;
 
-/// One side of a move: a shard whose master serves.
+/// The source or target of a migration: a shard with a serving master.
 pub(super) struct Side<'v, 'a> {
     pub view: &'v View<'a>,
     pub config: &'a ShardConfig,
@@ -33,8 +33,8 @@ impl<'v, 'a> Side<'v, 'a> {
         self.view.index
     }
 
-    /// Whether a majority of every electorate does what the config asks. Then a change is known to a majority as soon as it
-    /// is decided, and requests for slots that change hands do not wait long.
+    /// Whether a majority of every electorate is in sync with the configuration. If so, a change reaches a
+    /// majority promptly, and requests for slots being handed over do not wait long.
     pub fn decides(&self) -> bool {
         self.config.electorates().all(|electorate| {
             let in_place = |id: &&NodeId| {
@@ -44,7 +44,7 @@ impl<'v, 'a> Side<'v, 'a> {
         })
     }
 
-    /// Whether all answering nodes are of this release. Nodes of other releases may not understand a transfer.
+    /// Whether all responsive nodes run `release`. Other releases may not understand a transfer.
     pub fn is_of(&self, release: &str) -> bool {
         self.view.answering().all(|(_, report)| report.version == release)
     }
@@ -59,7 +59,7 @@ impl<'v, 'a> Side<'v, 'a> {
         self.importing().filter(|import| import.from == from && import.slots == *slots)
     }
 
-    /// What clients do with the shard that a cluster of several shards would refuse.
+    /// Client behaviour that a multi-shard cluster would reject.
     pub fn single_server(&self) -> Option<SingleServerUse> {
         self.report.single_server
     }
@@ -95,14 +95,16 @@ impl<'v, 'a> Side<'v, 'a> {
         self.config.slots.len()
     }
 
-    /// Whether so many nodes have all writes from before the hold `id` that every election sees them.
+    /// Whether all writes that precede the write pause `id` are on enough nodes to survive any election.
     pub fn has(&self, id: &str, import: &ImportReport) -> bool {
         completed(import, id).is_some_and(|done| self.replicated() >= done.offset)
     }
 
-    /// Whether enough nodes have all writes from before the hold `id` for the shard to take the slots.
+    /// Whether the writes that precede the write pause `id` are replicated well enough for the shard to take
+    /// ownership.
     ///
-    /// If acknowledged writes promise nothing, silent replicas are not waited for: the shard serves without them, too.
+    /// With asynchronous replication, unresponsive replicas are not waited for, since the shard serves
+    /// without them anyway.
     pub fn has_enough(&self, id: &str, import: &ImportReport) -> bool {
         let Some(Completion { offset, .. }) = completed(import, id) else { return false };
         let behind = |report: &NodeReport| report.offset < *offset || report.data != DataState::Live;
@@ -114,9 +116,10 @@ impl<'v, 'a> Side<'v, 'a> {
         alone || self.has(id, import)
     }
 
-    /// The names of the replicas that lack more than `bytes` of the master's stream.
+    /// Names of the replicas that lag more than `bytes` behind the master.
     pub fn behind(&self, bytes: u64) -> Vec<String> {
-        // Reports are of different moments. What the master has heard of a replica is of the same one as its own offset.
+        // Reports are taken at different times. The acknowledged offsets in the master's report are
+        // consistent with its own offset.
         let acknowledged =
             |id| self.report.replicas.iter().find(|fed| fed.id == Some(id)).map_or(0, |fed| fed.offset);
         let lags = |report: &NodeReport| {
@@ -130,7 +133,7 @@ impl<'v, 'a> Side<'v, 'a> {
             .collect()
     }
 
-    /// The offset up to which every election sees the stream.
+    /// The offset up to which the stream survives any election.
     pub fn replicated(&self) -> u64 {
         let held = |id: NodeId| {
             let report = self.view.node(id).filter(|seen| seen.answers)?.report?;
@@ -142,7 +145,8 @@ impl<'v, 'a> Side<'v, 'a> {
     }
 }
 
-/// The state of an import when all writes from before the hold `id` had arrived; `None` if they have not.
+/// The import's completion record for the write pause `id`, or `None` if earlier writes are still
+/// outstanding.
 pub(super) fn completed<'i>(import: &'i ImportReport, id: &str) -> Option<&'i Completion> {
     import.complete.as_ref().filter(|done| done.id == id)
 }

@@ -1,19 +1,20 @@
-//! A second node for a while, for a shard that has only one and keeps its data in memory.
+//! Adds a temporary second node to a single-node shard that keeps its data only in memory.
 //!
-//! Such a node cannot be restarted or leave its machine without losing the data. So a second node takes over first, and
-//! hands back when the first one is as it should be.
+//! Such a node would lose its data if it restarted or moved to another host. A second node therefore takes
+//! over first, and hands back once the first node is ready again.
 
 use crate::plan::observed::Template;
 use crate::plan::reason::Reason;
 use crate::plan::view::{Seen, View, ordinal_of};
 use crate::shard::ShardConfig;
 
-/// How many nodes the shard needs now in addition to those of the spec: 0 or 1.
+/// Number of extra nodes that the shard currently needs: 0 or 1.
 pub(super) fn nodes(view: &View<'_>) -> u16 {
     let alone = view.spec.nodes_per_shard() == 1 && !view.spec.durable && view.index < view.spec.shards;
     // A shard that follows a source can copy its data from there again.
     let config = view.config.filter(|config| alone && config.source.is_none());
-    // Just after the workload has changed, it is not known whether the first node is outdated. So a second node stays.
+    // Right after a workload change, it is unknown whether the first node is outdated, so keep an existing
+    // second node.
     let stays = || view.is_settling && view.workload_nodes.is_some_and(|nodes| nodes > 1);
     config.is_some_and(|config| stays() || is_needed(view, config)).into()
 }
@@ -26,7 +27,7 @@ fn is_needed(view: &View<'_>, config: &ShardConfig) -> bool {
     if !leads_elsewhere(config) {
         return home.answers && !home.leaving() && !stays;
     }
-    // While the second node holds its clients' writes, the first one is about to take over.
+    // If the second node has paused writes, the first is about to take over.
     let held = view.node(config.master).and_then(|master| master.report).is_some_and(|report| report.paused);
     let member = home.id().and_then(|id| config.member(id));
     let in_sync = member.is_some_and(|member| view.in_place(config, member));

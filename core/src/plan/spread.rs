@@ -1,7 +1,8 @@
-//! Spreads masters over machines, so that one machine neither does all the work nor takes all masters with it.
+//! Spreads masters across hosts, so that no single host carries all the load or takes down all masters when
+//! it fails.
 //!
-//! The master of a new shard is a node on the machine with the fewest masters. Later, for example after a failover, one
-//! master at a time moves to a machine with fewer masters, if nothing else is to be done.
+//! A new shard's master is placed on the host with the fewest masters. Later, for example after a failover,
+//! masters switch over to less loaded hosts one at a time while the cluster is otherwise idle.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,14 @@ use crate::plan::condition::{Condition, ConditionKind};
 use crate::plan::observed::{Presence, Template};
 use crate::plan::view::{Seen, View};
 
-/// For how long a replica must have been in sync before the master switches over to it, in milliseconds.
+/// How long a replica must have been in sync before the master switches over to it, in milliseconds.
 const STEADY_MS: u64 = 5 * 60 * 1000;
 
-/// The number of masters on each machine.
+/// The number of masters on each host.
 type Crowds<'a> = BTreeMap<&'a str, usize>;
 
-/// Finds the node of each shard that should lead so that masters are spread, if there is a better one. If the user has said
-/// where masters should live, there is none.
+/// Finds the nodes that should become master to improve the spread. Does nothing if the spec sets a preferred
+/// location for masters.
 pub(super) fn find(views: &mut [View<'_>]) {
     if views.iter().any(|view| view.spec.preferred.is_some()) {
         return;
@@ -52,7 +53,7 @@ fn machine<'a>(seen: &Seen<'a>) -> Option<&'a str> {
     seen.node.site.machine.as_deref()
 }
 
-/// The node whose machine has the fewest masters, and that machine.
+/// The node whose host has the fewest masters, along with that host.
 fn calmest<'v, 'a: 'v>(
     nodes: impl Iterator<Item = &'v Seen<'a>>,
     crowds: &Crowds<'_>,
@@ -63,12 +64,13 @@ fn calmest<'v, 'a: 'v>(
     Some((id, machine))
 }
 
-/// The master that serves, and whether it holds writes for a switchover.
+/// The serving master, and whether it has paused writes for a switchover.
 fn master_of<'v, 'a>(view: &'v View<'a>) -> Option<(&'v Seen<'a>, bool)> {
     view.serving().map(|(seen, report)| (seen, report.paused))
 }
 
-/// Whether all nodes of a shard run as specified, none is to be moved or restarted, and no user wants a certain master.
+/// Whether all of a shard's nodes run as specified, none needs to move or restart, and no switchover has been
+/// requested.
 fn is_quiet(view: &View<'_>) -> bool {
     let stays = |seen: &Seen<'_>| {
         let site = &seen.node.site;
@@ -82,8 +84,8 @@ fn is_quiet(view: &View<'_>) -> bool {
         && view.nodes.iter().all(stays)
 }
 
-/// A replica that has been in sync for long, on a machine that would still have fewer masters than the present one with
-/// this master.
+/// Finds a replica that has been in sync for long enough, on a host with at least two fewer masters than the
+/// current master's host.
 fn better_place(view: &View<'_>, crowds: &Crowds<'_>) -> Option<NodeId> {
     let (master, paused) = master_of(view)?;
     let crowd = *crowds.get(machine(master)?)?;
@@ -93,8 +95,8 @@ fn better_place(view: &View<'_>, crowds: &Crowds<'_>) -> Option<NodeId> {
     (crowds.get(place).copied().unwrap_or_default() + 1 < crowd).then_some(id)
 }
 
-/// The condition `Spread`: whether every shard would survive the loss of any machine. `None` if the machine of a node is
-/// not known, or if there are no replicas.
+/// The `Spread` condition: whether every shard would survive the loss of any one host. `None` if a node's
+/// host is unknown or there are no replicas.
 pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
     const SHOWN: usize = 3;
     let nodes = || views.iter().flat_map(|view| &view.nodes);
@@ -105,7 +107,7 @@ pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
     let shared: Vec<_> = views.iter().filter_map(crowded).collect();
     let kind = ConditionKind::Spread;
     if shared.is_empty() {
-        let message = "no machine has more than half of the nodes of a shard".to_owned();
+        let message = "no Kubernetes node runs more than half of a shard's pods".to_owned();
         return Some(Condition { kind, status: true, reason: "OnSeveralMachines".to_owned(), message });
     }
     let shown: Vec<_> = shared.iter().take(SHOWN).cloned().collect();
@@ -114,13 +116,14 @@ pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
         more => format!("; and {more} more shards"),
     };
     let message = format!(
-        "{}{more}: losing that machine stops the shard; make room on another machine, and delete one of these pods",
+        "{}{more}: losing that Kubernetes node would stop the shard; free up capacity on another one, and \
+         delete one of these pods",
         shown.join("; ")
     );
     Some(Condition { kind, status: false, reason: "SharedMachine".to_owned(), message })
 }
 
-/// Names the nodes of a shard that share a machine, if they are more than half of the shard.
+/// Describes the nodes that share a host, if they make up more than half of the shard.
 fn crowded(view: &View<'_>) -> Option<String> {
     let mut by_machine: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for seen in &view.nodes {
@@ -128,5 +131,5 @@ fn crowded(view: &View<'_>) -> Option<String> {
     }
     let most = |nodes: &Vec<&str>| nodes.len() > 1 && 2 * nodes.len() > view.nodes.len();
     let (machine, nodes) = by_machine.into_iter().find(|(_, nodes)| most(nodes))?;
-    Some(format!("{} are on the machine {machine}", nodes.join(" and ")))
+    Some(format!("{} are on the Kubernetes node {machine}", nodes.join(" and ")))
 }

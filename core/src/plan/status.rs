@@ -1,4 +1,4 @@
-//! The status of a cluster: its conditions, shards and nodes. It is made from the same facts and reasons as the plan.
+//! Builds a cluster's status (conditions, shards and nodes) from the same facts and reasons as the plan.
 
 use std::collections::BTreeSet;
 
@@ -14,38 +14,38 @@ use crate::plan::{adoption, spread};
 use crate::quorum::Acknowledge;
 use crate::spec::ClusterSpec;
 
-/// The status of a cluster. It has no time stamps: the operator knows when a condition has changed.
+/// The status of a cluster. It has no timestamps; the operator tracks condition transitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
-    /// Ready, Progressing, Degraded and UpToDate, in this order, and then those of the other conditions that apply.
+    /// Ready, Progressing, Degraded and UpToDate, in that order, followed by any other conditions that apply.
     pub conditions: Vec<Condition>,
-    /// Number of nodes that do what their shard's config says.
+    /// Number of nodes that are healthy and in their configured role.
     pub ready_nodes: u32,
-    /// Number of nodes that the spec asks for, and of second nodes that take over data for a while.
+    /// Number of nodes in the spec, plus any temporary second nodes.
     pub total_nodes: u32,
-    /// How many shards take writes, and how many the spec asks for: `3/3`.
+    /// Number of shards that accept writes out of the number specified, such as `3/3`.
     pub masters: String,
     /// The shards in order of their index.
     pub shards: Vec<ShardStatus>,
-    /// The slots that move now.
+    /// The slot migrations in progress.
     pub moves: Vec<MoveStatus>,
 }
 
 /// A problem that the planner does not see, such as an invalid spec, or an object that cannot be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// A typed reason, in CamelCase.
+    /// Machine-readable reason in CamelCase.
     pub reason: String,
     /// What went wrong, where, and what the user can do.
     pub message: String,
 }
 
-/// What the operator remembers of the shards from one status to the next.
+/// State that the operator keeps between status updates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// Shards that certainly had a config once, even if no answering node has it.
+    /// Shards known to have been bootstrapped, even if no responsive node has their configuration.
     pub founded: BTreeSet<u16>,
-    /// Shards that have lacked something for a moment only, such as during a switchover.
+    /// Shards that have been unhealthy only briefly, such as during a switchover.
     pub in_passing: BTreeSet<u16>,
 }
 
@@ -120,10 +120,11 @@ impl Facts<'_> {
     fn summary(&self) -> String {
         let serving = self.plan.shards.iter().filter(|shard| shard.takes_writes()).count();
         let (ready, total, shards) = (self.ready_nodes, self.total_nodes, self.spec.shards);
-        format!("{ready} of {total} nodes are ready, {serving} of {shards} shards serve")
+        format!("{ready} of {total} nodes are ready, {serving} of {shards} shards are serving")
     }
 
-    /// Reason and message of all shards that are not as specified. Shards that take no writes come first.
+    /// A combined reason and message for all shards that do not match the spec. Shards that reject writes
+    /// come first.
     fn unwell(&self) -> Option<(String, String)> {
         let reason = |shard: &ShardPlan| match &shard.step {
             Step::Nothing => None,
@@ -164,7 +165,7 @@ impl Facts<'_> {
             Some(unwell) => (true, unwell),
             None if self.all_is_well() => (
                 false,
-                // A problem keeps something from being done.
+                // If there is a problem, report it as the reason for making no progress.
                 self.problem()
                     .unwrap_or_else(|| ("AsSpecified".to_owned(), "nothing is left to do".to_owned())),
             ),
@@ -173,11 +174,11 @@ impl Facts<'_> {
         Condition { kind: ConditionKind::Progressing, status, reason, message }
     }
 
-    /// A cluster is degraded if a shard that had a config takes no writes or lacks nodes. Nodes that start for the first
-    /// time do not count, nor do moments such as a switchover.
+    /// A cluster is degraded if a bootstrapped shard rejects writes or is missing nodes. Newly added nodes
+    /// and brief interruptions such as switchovers do not count.
     fn degraded(&self) -> Condition {
         let memory = self.memory;
-        // Nobody needs a shard that is being removed and serves nothing.
+        // Ignore a retiring shard that has no slots.
         let missed = |shard: &ShardPlan| {
             let serves = shard.config.as_ref().is_some_and(|config| !config.slots.is_empty());
             shard.index < self.spec.shards || serves
@@ -199,17 +200,17 @@ impl Facts<'_> {
             (Some((code, text)), _) if lacking => (true, (code, format!("{text}; {}", lacks().1))),
             (Some(problem), _) => (true, problem),
             (None, _) if lacking => (true, lacks()),
-            // All nodes do their work, but some do not hear each other. The next election may lack them.
+            // All nodes work, but some cannot reach each other, which could affect the next election.
             (None, Some(text)) if self.all_is_well() => (true, ("NodesApart".to_owned(), text)),
             (None, _) => (false, healthy()),
         };
         Condition { kind: ConditionKind::Degraded, status, reason, message }
     }
 
-    /// What is wrong with single nodes.
+    /// Describes problems with individual nodes.
     fn troubled(&self) -> Option<String> {
         const SHOWN: usize = 3;
-        // The reason of the shard already tells about a full disk.
+        // A full disk is already covered by the shard's reason.
         let nodes = self.shards.iter().flat_map(|shard| &shard.nodes);
         let nodes = nodes.filter(|node| node.state != NodeHealth::DiskFull);
         let all: Vec<_> =
@@ -222,7 +223,7 @@ impl Facts<'_> {
         }
     }
 
-    /// The condition `Adopting`: how far the first shard is that follows a source.
+    /// The `Adopting` condition: the progress of the first shard that replicates from a source.
     fn adopting(&self) -> Option<Condition> {
         let follows =
             |shard: &&ShardPlan| shard.config.as_ref().is_some_and(|config| config.source.is_some());
@@ -244,14 +245,14 @@ impl Facts<'_> {
         let (reason, message) = match short.first() {
             None => (
                 "AsSpecified",
-                format!("acknowledged writes are kept as specified: {}", self.spec.acknowledge),
+                format!("acknowledged writes are replicated as specified: {}", self.spec.acknowledge),
             ),
             Some(first) => {
                 let more =
                     if short.len() > 1 { format!(" and {} more", short.len() - 1) } else { String::new() };
                 let text = match self.spec.acknowledge {
                     Acknowledge::SemiSync { .. } => {
-                        "replies do not wait for replicas, as these do not keep up"
+                        "writes are acknowledged without waiting for replicas, which are not keeping up"
                     }
                     _ => "no master acknowledges writes as specified yet",
                 };
@@ -263,7 +264,7 @@ impl Facts<'_> {
     }
 }
 
-/// Names the masters that serve, but hold their clients' writes because of `CLIENT PAUSE`.
+/// Describes the serving masters whose writes are blocked by `CLIENT PAUSE`.
 fn clients_paused(observed: &Observed, plan: &Plan) -> Option<String> {
     let masters = plan.shards.iter().filter(|shard| shard.serving).filter_map(|shard| shard.config.as_ref());
     let nodes = || observed.shards.iter().flat_map(|shard| &shard.nodes);
@@ -273,38 +274,37 @@ fn clients_paused(observed: &Observed, plan: &Plan) -> Option<String> {
         nodes().find(leads).filter(|node| node.report.as_ref().is_some_and(|report| report.clients_paused))
     });
     let names: Vec<_> = paused.map(|node| node.name.as_str()).collect();
-    let text = "send CLIENT UNPAUSE there to end that";
-    (!names.is_empty())
-        .then(|| format!("CLIENT PAUSE holds the writes of clients at {}; {text}", names.join(", ")))
+    let text = "send CLIENT UNPAUSE there to resume";
+    (!names.is_empty()).then(|| format!("CLIENT PAUSE is blocking writes on {}; {text}", names.join(", ")))
 }
 
-/// Set if a source is specified for a cluster that already has data.
+/// Returns a problem if a source is specified for a cluster that already has data.
 fn refused_source(spec: &ClusterSpec, plan: &Plan) -> Option<Problem> {
     let configs = plan.shards.iter().filter_map(|shard| shard.config.as_ref());
     let refused = adoption::is_refused(spec.source.as_ref(), configs);
     let source = spec.source.as_ref().filter(|_| refused)?;
     let message = format!(
-        "spec.source is not followed: the data of {source} would replace that of this cluster; remove spec.source, or \
-         create another cluster with it"
+        "spec.source is ignored: the data from {source} would replace this cluster's data; remove \
+         spec.source, or use it in a new cluster"
     );
     Some(Problem { reason: "SourceRefused".to_owned(), message })
 }
 
-/// Set if no shard has some slots, though none is about to be founded. The workload of the shard that had them was deleted
-/// by hand.
+/// Returns a problem if some slots are unassigned and no shard is about to be bootstrapped. This happens if
+/// their shard's workload was deleted manually.
 fn unserved_slots(plan: &Plan, views: &[View<'_>]) -> Option<Problem> {
     let slots = Free::of(views).slots;
     let settled = plan.shards.iter().all(|shard| shard.serving);
     let message = || {
         format!(
-            "no shard has the slots {slots}; if you deleted the StatefulSet of the one that had them, raise spec.shards to \
-             what it was: it comes back with its volumes"
+            "no shard has the slots {slots}; if you deleted their shard's StatefulSet, raise spec.shards \
+             to its previous value to recreate the shard from its volumes"
         )
     };
     (settled && !slots.is_empty()).then(|| Problem { reason: "SlotsUnserved".to_owned(), message: message() })
 }
 
-/// What keeps slots from moving, if a user has to solve it.
+/// Returns a problem if slot migration is blocked until the user acts.
 fn no_room(plan: &Plan) -> Option<Problem> {
     let reason = plan.hindrance.as_ref().filter(|reason| reason.is_warning())?;
     Some(Problem { reason: reason.code().to_owned(), message: reason.to_string() })
@@ -328,7 +328,7 @@ fn up_to_date(spec: &ClusterSpec, observed: &Observed) -> Condition {
         } else {
             "nodes restart one at a time in each shard, replicas first, while all others are in sync"
         };
-        let text = format!("a change needs a restart of {}{more}; {how}", shown.join(", "));
+        let text = format!("a spec change needs a restart of {}{more}; {how}", shown.join(", "));
         ("OutdatedNodes", text)
     };
     let status = outdated.is_empty();

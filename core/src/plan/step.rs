@@ -1,4 +1,4 @@
-//! What the planner decides: workloads, and for each shard the next step.
+//! The planner's output: the desired workloads and each shard's next step.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,28 +11,28 @@ use crate::shard::{ClusterMap, ShardConfig};
 use crate::slot::SlotSet;
 use crate::spec::ClusterSpec;
 
-/// The wanted workloads, and the next steps towards the wanted cluster.
+/// The desired workloads, and the next steps towards the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The wanted workloads in order of their shard. The workload of a shard that is not in the list is to be deleted.
+    /// The desired workloads, ordered by shard. Workloads of unlisted shards should be deleted.
     pub workloads: Vec<Workload>,
     /// The next step and the condition of each shard, in order of the index.
     pub shards: Vec<ShardPlan>,
-    /// The slots that are still to move to other shards; empty until every slot is known to belong to a shard.
+    /// All outstanding slot migrations. Empty until every slot's owner is known.
     pub moves: Vec<Move>,
-    /// The parts of `moves` that are being moved now, or begin to be.
+    /// The batches from `moves` that are running or about to start.
     pub under_way: Vec<Move>,
-    /// Why no further moves begin; `None` if they may.
+    /// Why no new migrations may start, or `None` if they may.
     pub hindrance: Option<Reason>,
     /// The map of the cluster that every node should have. It is sent to the nodes in `map_targets`.
     pub map: ClusterMap,
     /// The digest that a node with this map reports.
     pub map_digest: String,
-    /// The answering nodes that have another map.
+    /// The responsive nodes whose map differs.
     pub map_targets: Vec<NodeId>,
 }
 
-/// A wanted workload: one StatefulSet.
+/// A desired workload (one StatefulSet).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
     /// Index of the shard.
@@ -48,7 +48,7 @@ pub struct ShardPlan {
     pub index: u16,
     /// The next step.
     pub step: Step,
-    /// The newest config that any node accepted; `None` before the shard is founded.
+    /// The newest configuration accepted by any node. `None` until the shard is bootstrapped.
     pub config: Option<ShardConfig>,
     /// Whether clients can write to the shard now.
     pub serving: bool,
@@ -56,26 +56,28 @@ pub struct ShardPlan {
     pub durable: bool,
     /// Whether the master follows a source, so that clients can only read.
     pub follows: bool,
-    /// Number of nodes that do what the config says: the serving master, and replicas that receive the stream.
+    /// Number of ready nodes: the serving master and the replicas that are streaming.
     pub ready_nodes: u16,
-    /// Whether the step needs the vote of the witness. The vote must be stored before anybody acts on the step.
+    /// Whether the step needs the witness's vote, which must be persisted before the step is executed.
     pub needs_vote: bool,
-    /// How a user's wish for a certain master has ended; `None` if there is no wish, or it is still open.
+    /// The outcome of a user's request for a specific master. `None` if there is no request or it is still
+    /// pending.
     pub wish: Option<WishEnd>,
-    /// Number of wanted nodes that are not ready for a good reason: they start for the first time, or were stopped on
-    /// purpose.
+    /// Number of nodes that are not expected to be ready yet, because they are new or were stopped
+    /// deliberately.
     pub new_nodes: u16,
 }
 
 impl ShardPlan {
-    /// Whether the master takes writes, as far as is known. A serving master refuses them if it reaches too few nodes.
+    /// Whether the master is believed to accept writes. A serving master rejects them if it can reach too few
+    /// nodes.
     #[must_use]
     pub fn takes_writes(&self) -> bool {
         self.serving && !matches!(&self.step, Step::Wait(Reason::MasterIsolated { .. }))
     }
 
-    /// Whether something is wrong: the shard takes no writes though it follows no source, or a node is not ready without a
-    /// good reason.
+    /// Whether the shard is unhealthy: it neither accepts writes nor replicates from a source, or a node is
+    /// unexpectedly not ready.
     #[must_use]
     pub fn lacks(&self, spec: &ClusterSpec) -> bool {
         let works = self.takes_writes() || self.follows;
@@ -92,10 +94,10 @@ impl ShardPlan {
     }
 }
 
-/// How a user's wish for a certain master has ended.
+/// The outcome of a user's request for a specific master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WishEnd {
-    /// The wanted node leads.
+    /// The requested node is now the master.
     Fulfilled,
     /// The shard has no such node.
     NoMember,
@@ -106,14 +108,14 @@ pub enum WishEnd {
 pub enum Step {
     /// The shard is as specified.
     Nothing,
-    /// The shard lacks something that only time or a user can bring.
+    /// The shard is waiting for something outside the planner's control, possibly user action.
     Wait(Reason),
     /// One action, and why it is taken.
     Do(Action, Reason),
 }
 
 impl Step {
-    /// Whether there is nothing to do now, and no client waits.
+    /// Whether there is nothing to do now and no client is blocked.
     pub(super) fn is_idle(&self) -> bool {
         match self {
             Self::Nothing => true,
@@ -123,7 +125,8 @@ impl Step {
     }
 }
 
-/// One action on the nodes of a shard. Each message to a node carries an epoch, and a node that knows a newer one refuses.
+/// An action on a shard's nodes. Every message carries an epoch, and a node that knows a newer one rejects
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Ask `nodes` to promise `epoch`. The next pass sees the promises in the nodes' reports.
@@ -139,59 +142,60 @@ pub enum Action {
     Accept {
         /// The config.
         config: Box<ShardConfig>,
-        /// The node that must accept before any other hears of the config: the (new) master or, if the master has the config
-        /// already, one of the nodes that lack it.
+        /// The node that must accept the configuration before any other receives it. This is the (new) master
+        /// or, if the master already has it, one of the nodes that do not.
         first: NodeId,
-        /// The nodes that are told afterwards, in any order. If one is missed, a later pass tells it.
+        /// The remaining nodes, in any order. Any that are missed are retried in a later pass.
         then: Vec<NodeId>,
     },
-    /// Ask the master to hold its clients' writes, so that `target` can catch up and take over.
+    /// Ask the master to pause client writes, so that `target` can catch up and take over.
     Pause {
         /// The master.
         master: NodeId,
         /// Its successor.
         target: NodeId,
-        /// The master's present epoch.
+        /// The master's current epoch.
         epoch: Epoch,
-        /// After this many milliseconds the master takes writes again by itself.
+        /// The master automatically resumes writes after this many milliseconds.
         milliseconds: u64,
     },
-    /// Ask the master, which follows a source, to take in the rest of the source's data for the cut-over.
+    /// Ask the master to replicate the remaining data from its source for the cutover.
     CutOver {
         /// The master.
         master: NodeId,
-        /// Its present epoch.
+        /// Its current epoch.
         epoch: Epoch,
     },
     /// Ask a master to import slots from the master of another shard.
     Import {
         /// The master that gets the slots.
         master: NodeId,
-        /// Its present epoch.
+        /// Its current epoch.
         epoch: Epoch,
-        /// Index of the shard that has the slots.
+        /// Index of the source shard.
         from: u16,
-        /// The slots. If there are none, the master gives up its present import.
+        /// The slots to import. An empty set cancels the current import.
         slots: SlotSet,
     },
-    /// Ask a master to hold writes to slots that it exports, so that the last changes reach the importing master.
+    /// Ask a master to pause writes to the slots that it is exporting, so that the last changes reach the
+    /// target.
     Hold {
         /// The master.
         master: NodeId,
-        /// Its present epoch.
+        /// Its current epoch.
         epoch: Epoch,
-        /// Index of the shard that gets the slots.
+        /// Index of the target shard.
         to: u16,
         /// The slots.
         slots: SlotSet,
-        /// After this many milliseconds the master takes writes again by itself.
+        /// The master automatically resumes writes after this many milliseconds.
         milliseconds: u64,
     },
-    /// Ask the provider to start a node again from the present spec. The node keeps its volume.
+    /// Ask the provider to restart a node with the current spec. The node keeps its volume.
     Replace {
         /// Name of the node.
         node: String,
-        /// The template that the node was seen to have. If the node has another one by now, it is left alone.
+        /// The node's observed template state. If it has changed since, the node is left alone.
         template: Template,
     },
 }

@@ -7,7 +7,7 @@ use crate::plan::view::View;
 use crate::plan::{master, spare};
 use crate::spec::ClusterSpec;
 
-/// The shards in order of their index: those of the spec, those that exist, and those that slots were given to.
+/// Returns a view, ordered by index, of every shard that is in the spec, exists, or has been handed slots.
 pub(super) fn survey<'a>(spec: &'a ClusterSpec, observed: &'a Observed) -> Vec<View<'a>> {
     let view = |index| View::new(spec, observed, index);
     let existing = observed.shards.iter().map(|shard| shard.index);

@@ -1,5 +1,5 @@
-//! A planned change of master: the old master holds writes, the successor catches up, and the nodes promise a new epoch.
-//! From then on it goes on as after a loss, see `election.rs`.
+//! Switchover: the old master pauses writes, the successor catches up, and the nodes promise a new epoch. The
+//! remaining steps are the same as in a failover; see `election.rs`.
 
 use std::cmp::Reverse;
 
@@ -13,22 +13,22 @@ use crate::plan::view::{Seen, View, epoch_of};
 use crate::plan::voters::next_epoch;
 use crate::shard::ShardConfig;
 
-/// For how long a master holds writes.
+/// Maximum duration of the master's write pause.
 const PAUSE_MS: u64 = 1000;
 
-/// How many bytes a successor may lag when the master begins to hold writes: few enough to arrive before it stops holding
-/// them.
+/// Maximum successor lag, in bytes, at which the master pauses writes. Small enough to catch up before the
+/// pause expires.
 const MAX_LAG: u64 = 1 << 20;
 
 /// A switchover that is due.
 pub(super) struct Switchover {
     /// The next step towards the successor, or what the switchover waits for.
     pub step: Step,
-    /// Whether changes of members come first.
+    /// Whether membership changes take priority over this switchover.
     pub can_wait: bool,
 }
 
-/// The switchover of a master that should go; `None` if it may stay.
+/// Returns the switchover for a master that should step down, or `None` if it can stay.
 pub(super) fn due(
     view: &View<'_>,
     config: &ShardConfig,
@@ -36,7 +36,7 @@ pub(super) fn due(
     report: &NodeReport,
 ) -> Option<Switchover> {
     let departure = departure(view, config, master, report)?;
-    // The master may need new members to confirm writes that it owes to its clients.
+    // The master may need new members to acknowledge its clients' pending writes.
     let urgent = matches!(departure, Departure::Stopping { .. } | Departure::DiskFull(_));
     let can_wait = !urgent && !report.paused;
     let is_due = !can_wait || config.overlap.is_empty();
@@ -77,7 +77,8 @@ fn next(view: &View<'_>, config: &ShardConfig, report: &NodeReport, departure: D
         .durability
         .is_some_and(|durability| !durability.degraded && durability.durable < report.offset);
     let bytes = if owed { bytes.max(1) } else { bytes };
-    // The master of a shard that follows a source has no writes to hold. The successor gets the rest from the source.
+    // A master that replicates from a source has no writes to pause. The successor gets the rest from the
+    // source.
     let still = config.source.is_some() && bytes < MAX_LAG;
     let (paused, bytes) = if still { (true, 0) } else { (report.paused, bytes) };
     match (paused, bytes) {
@@ -101,7 +102,7 @@ fn next(view: &View<'_>, config: &ShardConfig, report: &NodeReport, departure: D
     }
 }
 
-/// The most urgent reason why a serving master should go; `None` if it may stay.
+/// The most urgent reason for a serving master to step down, if any.
 fn departure(
     view: &View<'_>,
     config: &ShardConfig,
@@ -116,7 +117,8 @@ fn departure(
     } else if let Some(error) = report.disk_error.clone() {
         Some(Departure::DiskFull(DiskError { node: name, error }))
     } else {
-        // A user's wish comes first if it can be granted now. If not, it comes after the reasons that can act now.
+        // A user's request comes first if it can be fulfilled now. Otherwise, reasons that can be acted on
+        // immediately go ahead of it.
         let asked = wanted(view, config);
         let can = |may: &dyn Fn(&Seen<'_>) -> bool| successor(view, config, report, None, may).is_some();
         let ready = asked.filter(|asked| can(&|seen| is(Some(asked), seen)));
@@ -144,15 +146,15 @@ fn departure(
     }
 }
 
-/// Whether the master should be brought back to where masters should live. That waits while nodes are outdated.
+/// Whether the master should fail back to the preferred location. Deferred while any node is outdated.
 fn is_away(view: &View<'_>, master: &Seen<'_>) -> bool {
     let fails_back = view.spec.preferred.as_ref().is_some_and(|preferred| preferred.failback_ms.is_some());
     let current = view.nodes.iter().all(|seen| seen.node.template == Template::Current);
     fails_back && current && !view.prefers(master)
 }
 
-/// Whether this node is where masters should live, and has been in sync for long enough. If the master already holds writes
-/// for the switchover, the time no longer matters.
+/// Whether the node is in the preferred location and has been in sync for long enough. The duration is
+/// ignored once the master has paused writes for the switchover.
 fn may_come_home(view: &View<'_>, seen: &Seen<'_>, master: &NodeReport) -> bool {
     let after = view.spec.preferred.as_ref().and_then(|preferred| preferred.failback_ms);
     let steady = after.is_some_and(|after| seen.node.site.steady_ms >= after) || master.paused;
@@ -163,7 +165,7 @@ fn is(one: Option<&Seen<'_>>, seen: &Seen<'_>) -> bool {
     one.is_some_and(|one| one.node.name == seen.node.name)
 }
 
-/// The replica that somebody asked to lead, if it is not about to go.
+/// The replica that was requested as master, unless it is about to stop or be removed.
 fn wanted<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>> {
     let is_replica = |seen: &Seen<'_>| {
         let member = seen.id().and_then(|id| config.member(id));
@@ -173,8 +175,8 @@ fn wanted<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'
     view.nodes.iter().filter(|seen| view.is_asked(seen)).find(may)
 }
 
-/// How a user's wish has ended: the wanted node leads, or there is no such node. `None` if there is no wish, or it is still
-/// open.
+/// The outcome of a user's request for a specific master. `None` if there is no request or it is still
+/// pending.
 pub(super) fn wish_end(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd> {
     let wish = view.wish?;
     let master = view.name_of(config, config.master) == wish;
@@ -187,10 +189,11 @@ pub(super) fn wish_end(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd>
     }
 }
 
-/// The replica that should succeed a serving master, among those that `may`.
+/// Picks a successor for a serving master from the replicas that satisfy `may`.
 ///
-/// It must be in sync, able to write to its disk, and not about to go. The node `wanted` comes first, then nodes that
-/// external clients reach, then those where masters should live, unless they lag far behind.
+/// The successor must be in sync, able to write to its disk, and not about to stop. `wanted` is preferred,
+/// then nodes that external clients can reach, then nodes in the preferred location, unless they lag far
+/// behind.
 fn successor<'v, 'a>(
     view: &'v View<'a>,
     config: &ShardConfig,
@@ -218,8 +221,8 @@ fn successor<'v, 'a>(
         })
 }
 
-/// Whether this replica has already promised the epoch under which it will succeed the paused master, and other nodes have
-/// yet to. It no longer follows the master since its promise.
+/// Whether this replica has already promised the epoch in which it will succeed the paused master, while
+/// other nodes have not. It stopped replicating when it promised.
 fn is_begun(view: &View<'_>, master: &NodeReport, seen: &Seen<'_>, report: &NodeReport) -> bool {
     let newest = report.promised == view.known_epoch() && report.promised.is_for(seen.node.ordinal);
     master.paused && newest && !report.renewing

@@ -1,18 +1,21 @@
-//! Moving slots between shards, live.
+//! Live slot migration between shards.
 //!
-//! A move has five stages. The reports of the nodes show which one it has reached, so that any operator can go on with it:
+//! A migration has five stages. The current stage is derived from the nodes' reports, so any operator can
+//! resume it:
 //!
-//! 1. The target's config says that it may hold keys of the slots, and its master asks the source's master for them
-//!    (`KV IMPORT`).
-//! 2. When all keys were sent and only changes follow, the source's nodes agree to a new epoch, and its master holds writes
-//!    to the slots (`KV HOLD`).
-//! 3. When enough of the target's nodes have all writes, the source gives the slots away: its new config has a certificate
-//!    ([`Transfer`]). At this moment the owner changes.
-//! 4. When a majority of the source has the certificate, the target takes the slots. When a majority of the target has them
-//!    in its config, the map shows it, and clients are redirected.
-//! 5. The source deletes the certificate and its copy of the data. Then the target deletes the certificate, too.
+//! 1. The target's configuration records that it may hold keys in the slots, and its master requests them
+//!    from the source's master (`KV IMPORT`).
+//! 2. Once all keys have been sent and only changes remain, the source's nodes promise a new epoch, and its
+//!    master pauses writes to the slots (`KV HOLD`).
+//! 3. Once enough of the target's nodes have all writes, the source hands over the slots by adding a
+//!    certificate ([`Transfer`]) to its configuration. Ownership changes at this point.
+//! 4. Once a majority of the source has the certificate, the target takes the slots. Once a majority of the
+//!    target has them in its configuration, the map is updated and clients are redirected.
+//! 5. The source deletes the certificate and its copy of the data. The target then deletes its certificate
+//!    too.
 //!
-//! If the target loses its copy before stage 4, it imports the slots again: the source has the data until stage 5.
+//! If the target loses its copy before stage 4, it imports the slots again, since the source keeps the data
+//! until stage 5.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,19 +31,19 @@ use crate::rebalance::{self, Move};
 use crate::shard::{ShardConfig, Transfer};
 use crate::slot::{SLOT_COUNT, SlotSet};
 
-/// For how long a source holds writes, in milliseconds. If the move takes longer, the source takes writes again, and a
-/// later pass tries once more.
+/// Maximum duration of the source's write pause, in milliseconds. If the handover takes longer, writes resume
+/// and a later pass retries.
 const HOLD_MS: u64 = 2000;
 
-/// How many bytes may still be on their way when a source begins to hold writes: to the target, and from there to its
-/// replicas.
+/// Maximum number of bytes in flight when the source pauses writes. Applies both to the target and to the
+/// target's replicas.
 const MAX_LAG: u64 = 1 << 20;
 
-/// How many bytes a replica of either shard may lack when a move begins. A move adds load to both masters, and a failover
-/// would lose what the replica lacks.
+/// Maximum replica lag in either shard, in bytes, for a migration to start. A migration adds load to both
+/// masters, and a failover would lose the unreplicated writes.
 const MAX_LAG_AT_START: u64 = 4 << 20;
 
-/// The next step of each shard that takes part in a move. `idle` are the shards that have time to begin one.
+/// The next step of each shard involved in a migration. `idle` are the shards that are free to start one.
 pub(super) fn steps(views: &[View<'_>], stages: &[Stage<'_>], idle: &BTreeSet<u16>) -> BTreeMap<u16, Step> {
     let moving = stages.iter().flat_map(|stage| match stage {
         Stage::Given(transfer) => complete(views, transfer),
@@ -54,7 +57,7 @@ pub(super) fn steps(views: &[View<'_>], stages: &[Stage<'_>], idle: &BTreeSet<u1
     steps
 }
 
-/// Why a shard without anything to do is not as specified: its slots should move and cannot, or it will be removed.
+/// Explains why an idle shard does not match the spec: its slot migration is blocked, or it is being retired.
 pub(super) fn held_up(view: &View<'_>, moves: &[Move], hindrance: Option<&Reason>) -> Option<Step> {
     let moves = moves.iter().any(|one| [one.from, one.to].contains(&view.index));
     let is_extra = view.index >= view.spec.shards;
@@ -62,8 +65,8 @@ pub(super) fn held_up(view: &View<'_>, moves: &[Move], hindrance: Option<&Reason
     reason.or_else(|| is_extra.then_some(Reason::Retiring)).map(Step::Wait)
 }
 
-/// All wanted moves. There are none until every slot is known to belong to a shard. Slots that are on their way count for
-/// the shard that gets them.
+/// All desired migrations. Empty until every slot's owner is known. Slots in mid-handover count towards their
+/// target.
 pub(super) fn moves(views: &[View<'_>]) -> Vec<Move> {
     // While a shard follows a source, it must keep the slots of the source.
     let configs = views.iter().map(|view| {
@@ -113,8 +116,8 @@ impl Side<'_, '_> {
         self.renew(new, change)
     }
 
-    /// Begins to import slots. Before that, the config must say that the shard may hold keys of them: if the import comes
-    /// to nothing, the next master deletes these keys.
+    /// Starts importing slots. The configuration must first record that the shard may hold keys in them, so
+    /// that a later master deletes those keys if the import is abandoned.
     fn begin(&self, from: u16, slots: &SlotSet) -> Step {
         if self.config.left.is_superset(slots) {
             return self.import(from, slots);
@@ -131,7 +134,7 @@ impl Side<'_, '_> {
         Step::Do(self.ask_import(from, slots.clone()), reason)
     }
 
-    /// Asks the master to give up an import.
+    /// Asks the master to cancel an import.
     fn give_up(&self, import: &ImportReport) -> Step {
         let reason = Reason::GivingUpImport { slots: import.slots.clone(), from: import.from };
         Step::Do(self.ask_import(import.from, SlotSet::default()), reason)
@@ -142,7 +145,7 @@ impl Side<'_, '_> {
     }
 }
 
-/// Makes masters give up imports that are no longer wanted.
+/// Cancels imports that are no longer wanted.
 fn cancel(views: &[View<'_>], stages: &[Stage<'_>]) -> Vec<(u16, Step)> {
     let is_wanted = |shard: u16, import: &ImportReport| {
         stages.iter().any(|stage| stage.route() == (&import.slots, import.from, shard))
@@ -154,7 +157,7 @@ fn cancel(views: &[View<'_>], stages: &[Stage<'_>]) -> Vec<(u16, Step)> {
     unwanted.collect()
 }
 
-/// The next steps of a move until the source gives the slots away (stages 1 to 3).
+/// The next steps of a migration before the source hands over the slots (stages 1 to 3).
 fn copy(views: &[View<'_>], idle: &BTreeSet<u16>, wanted: &Move) -> Vec<(u16, Step)> {
     let Move { slots, from, to } = wanted;
     let (Some(source), Some(target)) = (Side::find(views, *from), Side::find(views, *to)) else {
@@ -191,7 +194,8 @@ fn copy(views: &[View<'_>], idle: &BTreeSet<u16>, wanted: &Move) -> Vec<(u16, St
         let little = export.following && export.pending_bytes <= MAX_LAG;
         export.held.is_some() || (little && keeps_up && source.config.overlap.is_empty())
     };
-    // A shard that lacks too many nodes could not change its config soon. It gets these nodes in sync first.
+    // A shard with too many missing nodes could not change its configuration promptly, so let it get them in
+    // sync first.
     let undecided = [&source, &target].map(|side| (!side.decides()).then_some(side.index()));
     if undecided.iter().any(Option::is_some) {
         return waits(false).into_iter().filter(|(shard, _)| !undecided.contains(&Some(*shard))).collect();
@@ -203,7 +207,7 @@ fn copy(views: &[View<'_>], idle: &BTreeSet<u16>, wanted: &Move) -> Vec<(u16, St
         Some(id) if target.has(id, import) => vec![(*from, source.give(certificate(id))), (*to, waiting)],
         Some(_) => waits(true),
         None => {
-            // The nodes of both shards agree to the new epochs before clients have to wait.
+            // Collect both shards' promises for the new epochs before pausing clients.
             let (give, take) = (source.give(certificate("")), target.take(certificate("")));
             let agreed = |step: &Step| matches!(step, Step::Do(Action::Accept { .. }, _));
             if !agreed(&give) {
@@ -220,7 +224,8 @@ fn copy(views: &[View<'_>], idle: &BTreeSet<u16>, wanted: &Move) -> Vec<(u16, St
     }
 }
 
-/// The next steps of a move after the source has given the slots away (stage 4, and the source's part of stage 5).
+/// The next steps of a migration after the source has handed over the slots (stage 4, and the source's part
+/// of stage 5).
 fn complete(views: &[View<'_>], transfer: &Transfer) -> Vec<(u16, Step)> {
     let Transfer { slots, from, to, id } = transfer;
     let Some(target) = Side::find(views, *to) else { return Vec::new() };
@@ -228,8 +233,8 @@ fn complete(views: &[View<'_>], transfer: &Transfer) -> Vec<(u16, Step)> {
         let reason = Reason::HoldingSlots { slots: slots.clone(), from: *from, to: *to };
         vec![(*from, Step::Wait(reason.clone())), (*to, Step::Wait(reason))]
     };
-    // A target that has the slots without the certificate deleted the certificate after the source did. Then the source's
-    // config in sight is old.
+    // A target that has the slots but no certificate deleted it after the source did. In that case, the
+    // observed source configuration is stale.
     let has = target.config.slots.is_superset(slots);
     if has || target.config.taken.iter().any(|taken| taken.id == *id) {
         let Some(source) = Side::find(views, *from).filter(|_| is_known(target.view)) else {
@@ -258,7 +263,8 @@ fn complete(views: &[View<'_>], transfer: &Transfer) -> Vec<(u16, Step)> {
     }
 }
 
-/// The end of a move: the target deletes the certificate when a majority of the source has deleted it.
+/// The final step of a migration: the target deletes the certificate once a majority of the source has done
+/// so.
 fn forget_taken(views: &[View<'_>], config: &ShardConfig, transfer: &Transfer) -> Vec<(u16, Step)> {
     let Some(target) = Side::find(views, config.shard) else { return Vec::new() };
     let source = views.iter().find(|view| view.index == transfer.from);

@@ -1,4 +1,4 @@
-//! A shard as the planner sees it: the reports that can be trusted, and the facts that the other modules find out once.
+//! The planner's view of a shard: the trusted reports, plus facts that other modules compute once per pass.
 
 use crate::control::{DataState, LinkState, NodeReport, NodeState};
 use crate::id::{Epoch, NodeId};
@@ -16,28 +16,30 @@ pub(super) struct View<'a> {
     pub workload_nodes: Option<u16>,
     /// The last vote of the witness.
     pub witness: Option<Vote>,
-    /// Name of the node that a user wants to lead.
+    /// The node that a user has requested as master.
     pub wish: Option<&'a str>,
-    /// The epoch of the config whose missing nodes a user has given up.
+    /// The epoch for which a user has authorized a forced failover.
     pub forced: Option<Epoch>,
     /// Whether the provider has yet to act on the latest workload.
     pub is_settling: bool,
-    /// Whether the shard was never founded: no node has a config or data, not even a silent one.
+    /// Whether the shard was never bootstrapped, so that even unresponsive nodes have no configuration or
+    /// data.
     pub is_new: bool,
-    /// For how long the witness must not vote against the master; `None` if the observer is no witness.
+    /// How long the witness must refrain from voting against the master. `None` if the observer is not a
+    /// witness.
     pub bound_ms: Option<u64>,
     /// The master that the witness granted its lease to, if there is only one.
     pub bound_to: Option<NodeId>,
     pub nodes: Vec<Seen<'a>>,
     /// The newest config that any node accepted.
     pub config: Option<&'a ShardConfig>,
-    /// What became of the master of `config`; `None` without a config. Found by `master.rs`.
+    /// The state of the master, or `None` if there is no configuration. Set by `master.rs`.
     pub master: Option<Master<'a>>,
-    /// How many nodes the shard has for a while in addition to those of the spec. Found by `spare.rs`.
+    /// Number of temporary nodes in addition to the spec's. Set by `spare.rs`.
     pub spare: u16,
-    /// What other shards say of this shard's slots, if its config may be old. Found by `claims.rs`.
+    /// Other shards' claims on this shard's slots, if its configuration may be stale. Set by `claims.rs`.
     pub claims: Claims,
-    /// The node that should lead so that masters are spread over machines, if there is a better one. Found by `spread.rs`.
+    /// The node that should become master to spread masters across hosts, if any. Set by `spread.rs`.
     pub calm: Option<NodeId>,
 }
 
@@ -45,7 +47,7 @@ pub(super) struct View<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Seen<'a> {
     pub node: &'a NodeObserved,
-    /// The node's report, if it is about this cluster, this shard and this name.
+    /// The node's report, if it matches the expected cluster, shard and name.
     pub report: Option<&'a NodeReport>,
     /// Whether the node has answered within `spec.failover.downAfter`.
     pub answers: bool,
@@ -53,19 +55,19 @@ pub(super) struct Seen<'a> {
     pub stray: bool,
 }
 
-/// What became of a shard's master.
+/// The state of a shard's master.
 pub(super) enum Master<'a> {
-    /// The master answers, and leads.
+    /// The master is responsive and serving.
     Serves(Seen<'a>, &'a NodeReport),
-    /// The master answers, but does not know yet that it leads.
+    /// The node is responsive but does not yet know that it is the master.
     Unaware,
-    /// The master has not answered since it started, which was so recently that it still may.
+    /// The master has not responded since it started, but has not timed out yet.
     Unheard,
-    /// The master no longer leads.
+    /// The master is no longer serving.
     Lost(Loss),
 }
 
-/// What other shards say of the slots of a shard whose own config may be old.
+/// Slot ownership inferred from other shards, for a shard whose own configuration may be stale.
 #[derive(Default)]
 pub(super) struct Claims {
     /// Slots that another shard has.
@@ -77,8 +79,8 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// The config with the slots that the shard really has: without those that another shard has, and with those that the
-    /// shard was about to get and that no shard has.
+    /// Corrects the slots in `config`: removes those owned by another shard, and adds unowned slots that this
+    /// shard was importing.
     pub fn settle(&self, config: &ShardConfig) -> ShardConfig {
         let mut config = config.clone();
         let lost = config.slots.clone().intersection(&self.elsewhere);
@@ -91,7 +93,7 @@ impl Claims {
 }
 
 impl<'a> View<'a> {
-    /// The shard as its nodes report it. The facts that other modules find out are still missing.
+    /// Builds a view from the nodes' reports. The facts computed by other modules are not filled in yet.
     pub fn new(spec: &'a ClusterSpec, observed: &'a Observed, index: u16) -> Self {
         let shard = observed.shards.iter().find(|shard| shard.index == index);
         let nodes = shard.map(|shard| shard.nodes.as_slice()).unwrap_or_default();
@@ -122,7 +124,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The master with its report, if it leads.
+    /// The master and its report, if it is serving.
     pub fn serving(&self) -> Option<(&Seen<'a>, &'a NodeReport)> {
         match &self.master {
             Some(Master::Serves(seen, report)) => Some((seen, *report)),
@@ -191,19 +193,21 @@ impl<'a> View<'a> {
         name.or_else(|| self.node(id).map(|seen| seen.node.name.clone())).unwrap_or_else(|| id.to_string())
     }
 
-    /// Whether a node with another id answers under the name of `member`. Then `member` is gone for good, with its data.
+    /// Whether a node with a different ID responds under the name of `member`, which means that `member` and
+    /// its data are permanently lost.
     pub fn reborn(&self, member: &Member) -> bool {
         self.named(&member.name)
             .is_some_and(|seen| seen.answers && seen.id().is_some_and(|id| id != member.id))
             && self.node(member.id).is_none()
     }
 
-    /// Whether the voter with this id is gone for good, see [`View::reborn`].
+    /// Whether the voter with this ID is permanently lost; see [`View::reborn`].
     pub fn gone(&self, config: &ShardConfig, id: NodeId) -> bool {
         config.voters().any(|voter| voter.id == id && self.reborn(voter))
     }
 
-    /// Whether somebody asked this node to lead. A user's wish on the cluster comes before `CLUSTER FAILOVER` at the node.
+    /// Whether this node was requested as master. A request on the cluster resource takes precedence over
+    /// `CLUSTER FAILOVER` on a node.
     pub fn is_asked(&self, seen: &Seen<'_>) -> bool {
         match self.wish {
             Some(name) => seen.node.name == name,
@@ -211,7 +215,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether this node is where masters should live (`spec.failover.preferred`).
+    /// Whether this node is in the preferred location for masters (`spec.failover.preferred`).
     pub fn prefers(&self, seen: &Seen<'_>) -> bool {
         self.spec.preferred.as_ref().is_some_and(|preferred| match &preferred.home {
             Home::Zone(zone) => seen.node.site.zone.as_ref() == Some(zone),
@@ -224,7 +228,7 @@ impl<'a> View<'a> {
         seen.answers && seen.report.is_some_and(|report| report.state == NodeState::Master)
     }
 
-    /// Whether `member` does what `config` asks of it: it leads, or it is a replica in sync with its parent.
+    /// Whether `member` is in its configured role: serving as master, or in sync with its upstream.
     pub fn in_place(&self, config: &ShardConfig, member: &Member) -> bool {
         let Some((seen, report)) = self.node(member.id).and_then(|seen| Some((seen, seen.report?))) else {
             return false;
@@ -270,7 +274,7 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// Whether a node has the same role under both configs, as only their slots differ.
+/// Whether every node has the same role in both configurations, because they differ at most in their slots.
 fn is_same_place(a: &ShardConfig, b: &ShardConfig) -> bool {
     a.epoch == b.epoch
         || (a.master, &a.members, a.acknowledge, &a.overlap)
@@ -278,7 +282,7 @@ fn is_same_place(a: &ShardConfig, b: &ShardConfig) -> bool {
             && (a.given != b.given || a.taken != b.taken || a.slots != b.slots)
 }
 
-/// Whether a master has the data of its source, and receives each new write.
+/// Whether a master has completed its initial sync from the source and is receiving new writes.
 pub(super) fn is_following(report: &NodeReport) -> bool {
     let streams = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
     streams && report.data == DataState::Live

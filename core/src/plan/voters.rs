@@ -1,4 +1,4 @@
-//! The nodes whose promises count in a shard, and whether enough of them agree.
+//! A shard's voters, and quorum checks on their promises.
 
 use crate::control::{DataState, NodeReport};
 use crate::id::{Epoch, NodeId};
@@ -28,8 +28,9 @@ pub(super) struct Voters<'v, 'a> {
 impl<'v, 'a> Voters<'v, 'a> {
     /// The voters of `config`.
     ///
-    /// A voter whose volume was lost comes back as a blank node with another id, and its promises are gone. If every other
-    /// voter answers, such lost voters no longer count. Otherwise the loss of most volumes would stop the shard forever.
+    /// A voter that lost its volume comes back as a blank node with a new ID and without its promises. Such
+    /// voters are excluded if all other voters respond. Otherwise, losing a majority of the volumes would
+    /// stop the shard forever.
     pub fn of(view: &'v View<'a>, config: &'v ShardConfig, witness: bool) -> Self {
         let answers = |member: &&Member| view.node(member.id).is_some_and(|seen| seen.answers);
         let all_heard = config.voters().all(|voter| answers(&voter) || view.reborn(voter));
@@ -59,8 +60,8 @@ impl<'v, 'a> Voters<'v, 'a> {
                 all += 1;
                 live += usize::from(report.data == DataState::Live);
             }
-            // If every voter answers, the best of them has every acknowledged write. This takes the former members, too: a
-            // silent one may have more than the restored data of the others.
+            // If every voter responds, the best one has every acknowledged write. This must include former
+            // members, since an unresponsive one may be ahead of the others' restored data.
             let complete = all == electorate.voters.len() && self.all_answer();
             all >= electorate.majority(self.witness)
                 && (complete || live >= electorate.readers() || electorate.copies == 0)
@@ -105,10 +106,10 @@ impl<'v, 'a> Voters<'v, 'a> {
     }
 }
 
-/// Whether a node was asked for a promise and could not write it to its disk. It counts as silent.
+/// Whether a node failed to persist a requested promise. Such a node is treated as unresponsive.
 ///
-/// A node whose disk refuses data but has taken the promise may lead, if it has the newest data. It then switches over to a
-/// node that can write, and nothing is lost.
+/// A node that persisted its promise but cannot write data may still be elected if it has the newest data. It
+/// then switches over to a node that can write, so nothing is lost.
 fn failed_to_promise(view: &View<'_>, config: &ShardConfig, report: &NodeReport) -> bool {
     let asked = view.known_epoch();
     report.disk_error.is_some() && asked > config.epoch && report.promised < asked
@@ -123,8 +124,8 @@ pub(super) fn is_known(view: &View<'_>) -> bool {
     })
 }
 
-/// Whether the newest config in sight is the newest one that was decided. Either a majority has it, or its master has a
-/// lease: a majority grants that only under the same config.
+/// Whether the newest observed configuration is also the newest decided one. This holds if a majority has it,
+/// or if its master holds a lease, which a majority grants only under the same configuration.
 pub(super) fn is_last(view: &View<'_>) -> bool {
     let has_lease = view.config.zip(view.serving()).is_some_and(|(config, (seen, report))| {
         let fresh = seen.node.silent_ms < config.failover.lease_ms;
@@ -134,7 +135,8 @@ pub(super) fn is_last(view: &View<'_>) -> bool {
     has_lease || is_known(view)
 }
 
-/// Names of the voters that must answer before the newest config in sight is known to be the last one; none if it is.
+/// Names of the voters that must respond to confirm that the newest observed configuration is the latest.
+/// Empty if it is confirmed.
 pub(super) fn unheard(view: &View<'_>) -> Vec<String> {
     let Some(config) = view.config.filter(|_| !is_last(view)) else { return Vec::new() };
     let knows = |id| {
@@ -144,7 +146,7 @@ pub(super) fn unheard(view: &View<'_>) -> Vec<String> {
     config.voters().filter(|voter| !knows(voter.id)).map(|voter| voter.name.clone()).collect()
 }
 
-/// Whether so many voters are gone for good that they may have elected a master that no other node knows of.
+/// Whether enough voters are permanently lost that they could have elected a master unknown to the survivors.
 pub(super) fn others_may_have_decided(view: &View<'_>, config: &ShardConfig) -> bool {
     config.electorates().any(|electorate| {
         let gone = electorate.voters.iter().filter(|&&id| view.gone(config, id)).count();
@@ -152,8 +154,8 @@ pub(super) fn others_may_have_decided(view: &View<'_>, config: &ShardConfig) -> 
     })
 }
 
-/// Whether the config `new` takes the vote of the witness: without it, too few nodes have promised the epoch for every
-/// later election to meet one of them. The witness only votes where the number of voters is even.
+/// Whether `new` needs the witness's vote because too few nodes have promised its epoch to intersect every
+/// later election quorum. The witness votes only if the number of voters is even.
 pub(super) fn need_witness(view: &View<'_>, old: &ShardConfig, new: &ShardConfig) -> bool {
     let even = |electorate: Electorate| electorate.voters.len().is_multiple_of(2);
     let decided =
@@ -162,8 +164,8 @@ pub(super) fn need_witness(view: &View<'_>, old: &ShardConfig, new: &ShardConfig
     new != old && votes && !(decided(old) && decided(new))
 }
 
-/// The epoch under which the node with the ordinal `candidate` can lead next. If nodes have begun to promise such an epoch,
-/// it is used again.
+/// The next epoch in which the node with ordinal `candidate` can be master. Reuses such an epoch if nodes
+/// have already started promising it.
 pub(super) fn next_epoch(view: &View<'_>, config: &ShardConfig, candidate: u16) -> Epoch {
     if others_may_have_decided(view, config) {
         return epoch_after_loss(view, config, candidate);
@@ -172,8 +174,9 @@ pub(super) fn next_epoch(view: &View<'_>, config: &ShardConfig, candidate: u16) 
     if known > config.epoch && known.is_for(candidate) { known } else { known.next_for(candidate) }
 }
 
-/// The next epoch for `candidate` after the loss of nodes that may have known newer epochs. It skips more epochs than the
-/// shard can have had. Otherwise a node that heard of the last one would take the new master for an old one.
+/// The next epoch for `candidate` after losing nodes that may have known newer epochs. Skips more epochs than
+/// the shard could have used, so that a node that saw one of them does not mistake the new master for a stale
+/// one.
 pub(super) fn epoch_after_loss(view: &View<'_>, config: &ShardConfig, candidate: u16) -> Epoch {
     const UNKNOWN: u64 = 1 << 20;
     let known = view.known_epoch();

@@ -7,11 +7,12 @@ use crate::plan::view::{View, ordinal_of};
 use crate::plan::voters::is_last;
 use crate::shard::ShardConfig;
 
-/// The wanted workload of a shard; `None` if it should be deleted. `all` are the shards of the cluster, and `free` the
-/// slots that none of them has.
+/// A shard's desired workload, or `None` if it should be deleted. `all` holds all shards of the cluster, and
+/// `free` the unassigned slots.
 ///
-/// A workload never shrinks below the nodes of the shard's config. It does not shrink at all while no master serves, as the
-/// newest config may be unknown, or while former members still vote.
+/// A workload never shrinks below the nodes in the shard configuration. It does not shrink at all while
+/// former members still vote, or while no master is serving, since the newest configuration may then be
+/// unknown.
 pub(super) fn workload(view: &View<'_>, all: &[View<'_>], free: &Free) -> Option<Workload> {
     let wanted = view.nodes_wanted();
     let config = view.config;
@@ -41,14 +42,15 @@ fn is_elsewhere(config: &ShardConfig, all: &[View<'_>]) -> bool {
     others.fold(slots(config), |left, other| left.without(&slots(other))).is_empty()
 }
 
-/// Whether slots were given to this shard. They are its own, even if it has not taken them yet, or no longer exists.
+/// Whether slots have been handed over to this shard. It owns them even if it has not taken them yet or no
+/// longer exists.
 fn is_awaited(view: &View<'_>, all: &[View<'_>]) -> bool {
     let mut given = all.iter().filter_map(|other| other.config).flat_map(|other| &other.given);
     given.any(|given| given.to == view.index)
 }
 
-/// Whether a shard has nothing to lose: its master says so, or the shard was never founded. The other shards must certainly
-/// have all slots, and none of them may still need this shard to complete a move.
+/// Whether a shard is safe to delete: its master reports no data, or it was never bootstrapped. The other
+/// shards must be known to own all slots, and must not need this shard to complete a migration.
 fn is_empty(view: &View<'_>, all: &[View<'_>], free: &Free) -> bool {
     let mut taken = all.iter().filter_map(|other| other.config).flat_map(|other| &other.taken);
     if taken.any(|taken| taken.from == view.index) || !free.slots.is_empty() || !free.unheard.is_empty() {
@@ -64,13 +66,14 @@ fn serves_nothing(config: &ShardConfig) -> bool {
     config.slots.is_empty() && config.given.is_empty() && config.taken.is_empty()
 }
 
-/// Whether a shard beyond the specified ones is being removed: it serves nothing, and its workload was deleted.
+/// Whether a surplus shard is being removed: it has no slots, and its workload has been deleted.
 pub(super) fn is_gone(view: &View<'_>) -> bool {
     let is_extra = view.index >= view.spec.shards;
     is_extra && view.workload_nodes.is_none() && view.config.is_some_and(serves_nothing)
 }
 
-/// Whether a shard that was being removed is wanted again: it serves nothing, and the nodes that it lacks were stopped on purpose.
+/// Whether a shard that was being removed is wanted again: it has no slots, and its missing nodes were
+/// stopped deliberately.
 pub(super) fn is_returning(view: &View<'_>) -> bool {
     let was_stopped = |name: &String| {
         view.named(name).is_none_or(|seen| {

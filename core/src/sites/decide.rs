@@ -1,12 +1,14 @@
-//! What the link of a site tells its own masters next, from what the masters of both sites have said.
+//! Decides the next orders that a site's replicator sends to the local masters, based on the state reported
+//! by the masters of both sites.
 //!
-//! A switchover has three steps, and each waits until the one before is confirmed in all shards:
+//! A switchover has three steps. Each waits until the previous one is confirmed in all shards:
 //!
-//! 1. The primary is demoted, once both specs name the standby, and that is in sync.
-//! 2. The standby begins the next epoch, once it has all streams up to the demotion.
-//! 3. The old primary follows from where the writes of the new one begin.
+//! 1. The primary is demoted, once both specs name the standby as primary and the standby is in sync.
+//! 2. The standby starts the next epoch, once it has applied all streams up to the demotion.
+//! 3. The old primary starts replicating from the point where the new primary's writes begin.
 //!
-//! A step is decided as soon as one shard has taken it. The others are then brought there, whatever the specs say meanwhile.
+//! A step is committed as soon as one shard has taken it. The other shards then follow, even if the specs
+//! change in the meantime.
 
 use std::collections::BTreeMap;
 
@@ -19,73 +21,83 @@ use crate::backup::orders::Problem;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
-/// Why the sites do not get in sync until a user acts. "The peer" is the other site.
+/// A problem that keeps the sites from syncing until the user acts. "The peer" is the other site.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hindrance {
-    /// The address leads to the own cluster.
-    #[error("the address in spec.sites.peers leads to this cluster itself; name a node of the other site")]
+    /// The peer address points to the local cluster.
+    #[error(
+        "the address in spec.sites.peers points to this cluster itself; use the address of a node at the \
+         other site"
+    )]
     PeerIsSelf,
     /// Both sites have this name.
     #[error("both sites are called {0}; correct spec.sites.self at one of them")]
     SameName(String),
-    /// The name in the spec, and the real one.
-    #[error("the address of the site {0} leads to the site {1}; correct spec.sites.peers")]
+    /// The peer's name in the spec differs from its actual name.
+    #[error("the address for the site {0} points to the site {1}; correct spec.sites.peers")]
     OtherName(String, String),
-    /// The own groups, and those of the peer.
+    /// The local and the peer's key groups differ.
     #[error("this site has the key groups {0}, and the other has {1}; give both the same spec.keyGroups")]
     KeyGroupsDiffer(KeyGroups, KeyGroups),
-    /// The own number, and that of the peer.
+    /// The local and the peer's database counts differ.
     #[error(
-        "this site has {0} databases, and the other has {1}; give both the same databases in spec.config"
+        "this site has {0} databases, and the other has {1}; set spec.config.databases to the same value \
+         at both"
     )]
     DatabasesDiffer(usize, usize),
-    /// The own choice, and that of the peer: before the sites have met, or between active-active ones.
-    #[error("spec.sites.primary is {0} here, and {1} at the other site; name the same site at both")]
+    /// The local and the peer's spec name different primaries. Applies before pairing, and to active-active
+    /// sites.
+    #[error("spec.sites.primary is {0} here, but {1} at the other site; set it to the same value at both")]
     PrimaryDiffers(String, String),
-    /// The site that is to become the standby, and the number of its keys.
+    /// The intended standby already has keys. Holds its name and key count.
     #[error(
-        "{0} has {1} keys of its own, which a copy of the primary would delete. To keep them, name {0} as the primary. To give them up, remove \
-         spec.sites there, run FLUSHALL, and add spec.sites again"
+        "{0} has {1} keys of its own, which a sync from the primary would delete. To keep them, make {0} \
+         the primary. To discard them, remove spec.sites there, run FLUSHALL, and add spec.sites again"
     )]
     NotEmpty(String, u64),
-    /// A site that has never met the primary has keys, and names itself.
+    /// A site that has never paired with the primary has keys and names itself as primary.
     #[error(
-        "both sites take writes, and have different data. At the one whose data is to go, remove spec.sites, run FLUSHALL, and add \
-         spec.sites again with the other as the primary"
+        "both sites accept writes and have different data. At the site whose data you want to discard, \
+         remove spec.sites, run FLUSHALL, and add spec.sites again with the other site as the primary"
     )]
     TwoPrimaries,
     /// A switchover waits for the replicas of a shard, at the named site.
-    #[error("the switchover waits, since too few replicas follow the master of shard {1} at {0}")]
-    TooFewReplicas(String, u16),
-    /// The own stage, if any, does not fit that of the peer.
     #[error(
-        "the other site has data that this one does not continue, or has lost its data; nothing is copied. At the site whose data is to \
-         stay, force a promotion if it is a standby. At the other, remove spec.sites, run FLUSHALL, and add spec.sites again"
+        "the switchover is waiting because the master of shard {1} at {0} has too few connected replicas"
+    )]
+    TooFewReplicas(String, u16),
+    /// The local stage, if any, is incompatible with the peer's.
+    #[error(
+        "the other site has unrelated data or has lost its data, so nothing is replicated. At the site \
+         whose data you want to keep, force a promotion if it is a standby. At the other, remove \
+         spec.sites, run FLUSHALL, and add spec.sites again"
     )]
     Unrelated,
-    /// This shard of the primary has started empty, or from older files.
+    /// This shard of the primary restarted empty or from older files.
     #[error(
-        "shard {0} of the primary has lost data, and this site keeps the keys that it had. To keep them, force a promotion here. To \
-         give them up, remove spec.sites here, run FLUSHALL, and add spec.sites again"
+        "shard {0} of the primary has lost data, but this site still has those keys. To keep them, force \
+         a promotion here. To discard them, remove spec.sites here, run FLUSHALL, and add spec.sites again"
     )]
     PrimaryLostData(u16),
-    /// A promotion is to be forced without a full copy.
+    /// A forced promotion was requested before the initial sync completed.
     #[error(
-        "spec.sites.forceEpoch is refused, since this site has no full copy yet; to write to what it has, remove spec.sites"
+        "spec.sites.forceEpoch is rejected because this site has not completed its initial sync; to \
+         accept writes with the partial data, remove spec.sites"
     )]
     NoFullCopy,
-    /// The sites that the own spec has, the name of the peer, and the sites that its spec has.
-    #[error("the sites are {0} here, and {2} at {1}; name all others in spec.sites.peers at each site")]
+    /// The specs list different sites. Holds the local list, the peer's name and the peer's list.
+    #[error("the sites are {0} here, but {2} at {1}; at each site, list all other sites in spec.sites.peers")]
     PeersDiffer(String, String, String),
-    /// An active-active site whose nodes have keys of an ordinary cluster.
+    /// An active-active site has keys from when it was an ordinary cluster.
     #[error(
-        "{0} has keys from before it was active-active, which cannot be merged; create its KvCluster anew, with empty volumes"
+        "{0} has keys from before it was active-active, which cannot be merged; recreate its KvCluster \
+         with empty volumes"
     )]
     NotActive(String),
 }
 
 impl Hindrance {
-    /// The words for the status.
+    /// The reason and message for the status.
     #[must_use]
     pub fn problem(&self) -> Problem {
         let reason = match self {
@@ -121,20 +133,20 @@ fn serving(masters: &[Status]) -> impl Iterator<Item = &Status> + Clone {
     masters.iter().filter(|master| !master.slots.is_empty())
 }
 
-/// Whether these masters have all slots, and each is as `holds` asks.
+/// Whether the masters cover all slots and each satisfies `holds`.
 fn all(masters: &[Status], holds: impl Fn(&Status) -> bool) -> bool {
     is_whole(masters) && serving(masters).all(holds)
 }
 
-/// The wish of a site, once all its shards have the same.
+/// A site's desired state, once all its shards agree on it.
 fn wish_of(masters: &[Status]) -> Option<&Wish> {
     serving(masters).next().map(|first| &first.wish).filter(|wish| all(masters, |one| one.wish == **wish))
 }
 
-/// Checks that the masters of the site that the spec calls `name` fit the own ones.
+/// Checks that the masters of the site called `name` in the spec are compatible with the local masters.
 ///
 /// # Errors
-/// What differs.
+/// The first mismatch.
 pub fn check_peer(own: &[Status], peer: &[Status], name: &str) -> Result<(), Hindrance> {
     let Some(own) = serving(own).next() else { return Ok(()) };
     serving(peer).try_for_each(|peer| match () {
@@ -151,8 +163,8 @@ pub fn check_peer(own: &[Status], peer: &[Status], name: &str) -> Result<(), Hin
     })
 }
 
-/// The orders for the own masters, by shard. Masters that do not answer are missing in `own` and `peer`. `away_ms` is for how long
-/// [`is_peer_away`] has held.
+/// Returns the orders for the local masters, by shard. `own` and `peer` contain only the masters that
+/// replied. `away_ms` is how long [`is_peer_away`] has been true.
 #[must_use]
 pub fn decide(own: &[Status], peer: &[Status], name: &str, away_ms: u64) -> Vec<(u16, Order)> {
     let fits = check_peer(own, peer, name).is_ok();
@@ -178,7 +190,7 @@ pub fn decide(own: &[Status], peer: &[Status], name: &str, away_ms: u64) -> Vec<
     own.iter().filter_map(order).collect()
 }
 
-/// The stage of a site that has none. A cluster with keys never becomes a standby.
+/// The initial stage of an unpaired site. A cluster with keys never becomes a standby.
 fn first_stage(own: &[Status], peer: &[Status]) -> Option<Stage> {
     let (wish, theirs) = (wish_of(own)?, wish_of(peer)?);
     if stage_of(peer).is_some() {
@@ -187,7 +199,7 @@ fn first_stage(own: &[Status], peer: &[Status]) -> Option<Stage> {
     }
     let pair = format!("{}/{}", own.first()?.uid.0, peer.first()?.uid.0);
     let is_agreed = wish.primary == wish.site && theirs.primary == wish.site;
-    // A force that a manifest still has from an earlier pair must not name an epoch of this one.
+    // Start above any `forceEpoch` left in a manifest from an earlier pairing, so that it cannot take effect.
     let epoch = wish.force_epoch.max(theirs.force_epoch).saturating_add(1);
     (is_agreed && keys(peer) == 0).then_some(Stage { pair, epoch, role: Primary, forced: None })
 }
@@ -196,7 +208,8 @@ fn keys(masters: &[Status]) -> u64 {
     serving(masters).map(|master| master.keys).sum()
 }
 
-/// Whether this site takes no writes, and has no primary that is well. With one, a switchover loses nothing, so force is not used.
+/// Whether this site rejects writes and has no healthy primary. With a healthy primary, a switchover is
+/// lossless, so promotion is never forced.
 #[must_use]
 pub fn is_peer_away(own: &[Status], peer: &[Status], name: &str) -> bool {
     let Some(stage) = stage_of(own).filter(|stage| stage.role != Primary) else { return false };
@@ -247,7 +260,8 @@ fn switchover(stage: &Stage, own: &[Status], peer: &[Status]) -> Option<Stage> {
     }
 }
 
-/// The wish, if it asks this site to begin its next epoch by force. The epoch that it names is past afterwards, so it works once.
+/// Returns the desired state if it requests a forced promotion into this site's next epoch. The request names
+/// that epoch, so it works only once.
 fn force_wish<'a>(stage: &Stage, own: &'a [Status]) -> Option<&'a Wish> {
     wish_of(own).filter(|wish| {
         stage.role != Primary && wish.primary == wish.site && wish.force_epoch == stage.next_own_epoch()
@@ -279,7 +293,8 @@ fn forced(stage: &Stage, own: &[Status]) -> Option<Stage> {
     Some(Stage { pair: stage.pair.clone(), epoch: wish.force_epoch, role: Primary, forced: Some(forced) })
 }
 
-/// What a user must put right. For a moment it may also name what the next step of a link ends.
+/// Returns a problem that the user must fix. It may briefly report a state that a replicator's next step will
+/// resolve.
 #[must_use]
 pub fn hindrance(own: &[Status], peer: &[Status], name: &str) -> Option<Hindrance> {
     if stage_of(own).is_some_and(|stage| force_wish(stage, own).is_some()) && !has_full_copy(own) {
@@ -317,7 +332,8 @@ pub fn hindrance(own: &[Status], peer: &[Status], name: &str) -> Option<Hindranc
     }
 }
 
-/// Whether the later stage is that of a primary. A standby hears of its epoch from the primary, which is behind it only after a loss.
+/// Whether the later of two stages belongs to a primary. A standby learns its epoch from the primary, so the
+/// primary can be behind only after losing data.
 fn are_related(one: &Stage, other: &Stage) -> bool {
     let later = if one.rank() >= other.rank() { one } else { other };
     later.role != Standby

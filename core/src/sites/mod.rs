@@ -1,28 +1,30 @@
-//! Two sites: a primary that takes writes, and a standby that follows it.
+//! Cross-site replication between a primary site, which accepts writes, and a standby site.
 //!
-//! Each shard has a [`Record`] in its stream and its files. It says whether the shard takes writes, and at a standby up to where each slot
-//! has the primary's stream. Each site runs a link, in `kv-backup`. The link only reads at the other site, and changes only its own.
+//! Each shard keeps a [`Record`] in its replication stream and files. The record says whether the shard
+//! accepts writes and, at a standby, how far each slot has applied the primary's stream. Each site runs a
+//! cross-site replicator (the "link") in `kv-backup`, which only reads from the other site and only writes to
+//! the local one.
 //!
-//! | request at the other site, as a user with `+sitesync` | answer |
+//! | request to the other site, as a user with `+sitesync` | reply |
 //! |---|---|
-//! | `SITESYNC MASTERS` | [`Masters`]; any node answers |
+//! | `SITESYNC MASTERS` | [`Masters`], from any node |
 //! | `SITESYNC STATUS uid shard` | a [`Status`] |
-//! | `SITESYNC READ uid shard replid offset kept` | a [`Status`], and confirmed bytes of the stream from `offset` on, at most [`PIECE`] |
-//! | `SITESYNC SNAPSHOT uid shard slots` | a [`SnapshotStart`](crate::backup::stream::SnapshotStart), for the keys of these slots |
-//! | `SITESYNC NEXT uid shard id` | 1 after the last bytes of this snapshot and otherwise 0, and its next bytes |
-//! | `SITESYNC LIBRARIES uid shard` | the libraries of functions, as by `FUNCTION DUMP` |
-//! | `SITESYNC USERS uid shard` | the table of the users that clients have made |
+//! | `SITESYNC READ uid shard replid offset kept` | a [`Status`], and up to [`PIECE`] confirmed bytes of the stream starting at `offset` |
+//! | `SITESYNC SNAPSHOT uid shard slots` | a [`SnapshotStart`](crate::backup::stream::SnapshotStart) for the keys in these slots |
+//! | `SITESYNC NEXT uid shard id` | a flag (1 for the last piece, otherwise 0), and the next piece of the snapshot |
+//! | `SITESYNC LIBRARIES uid shard` | the function libraries, in `FUNCTION DUMP` format |
+//! | `SITESYNC USERS uid shard` | the table of users created by clients |
 //!
-//! Bytes of streams and snapshots are compressed by zstd.
+//! Stream and snapshot data is compressed with zstd.
 //!
-//! | request at the own site, as the control user | effect |
+//! | request to the local site, as the control user | effect |
 //! |---|---|
-//! | `KV SITE STATUS uid shard` | none; the answer is a [`Status`] |
-//! | `KV SITE ENTER uid shard order` | The shard goes on to a later stage ([`Order`]) |
-//! | `KV SITE APPLY uid shard batch commands` | It applies commands, and moves the positions of their slots, in one transaction ([`Batch`]) |
-//! | `KV SITE SYNCED uid shard epoch milliseconds` | It notes up to which time the site has all writes |
-//! | `KV SITE LOST uid shard epoch loss` | It notes that the primary has lost data, and takes no more of these slots ([`Loss`]) |
-//! | `KV SITE LIBRARIES uid shard epoch payload` | It replaces its libraries |
+//! | `KV SITE STATUS uid shard` | None. Replies with a [`Status`] |
+//! | `KV SITE ENTER uid shard order` | Advances the shard to a later stage ([`Order`]) |
+//! | `KV SITE APPLY uid shard batch commands` | Applies commands and advances their slots' positions in one transaction ([`Batch`]) |
+//! | `KV SITE SYNCED uid shard epoch milliseconds` | Records the time up to which the site has all writes |
+//! | `KV SITE LOST uid shard epoch loss` | Records that the primary has lost data, and stops replicating those slots ([`Loss`]) |
+//! | `KV SITE LIBRARIES uid shard epoch payload` | Replaces the shard's function libraries |
 
 mod decide;
 mod record;
@@ -42,96 +44,98 @@ pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, new_loss, note
 
 use crate::backup::orders::Problem;
 
-/// The directives by which the operator tells nodes of `spec.sites`: `self`, `primary` and `forceEpoch`.
+/// The directives that pass `self`, `primary` and `forceEpoch` from `spec.sites` to the nodes.
 pub const DIRECTIVES: [&str; 3] = ["kv-site", "kv-site-primary", "kv-site-force-epoch"];
 
 /// The directive for `spec.sites.mode`. Any value but [`ACTIVE_ACTIVE`] means a primary and a standby.
 pub const MODE_DIRECTIVE: &str = "kv-site-mode";
 
-/// The value of [`MODE_DIRECTIVE`] by which all sites take writes.
+/// The [`MODE_DIRECTIVE`] value with which all sites accept writes.
 pub const ACTIVE_ACTIVE: &str = "active-active";
 
 /// The directive with the names of the other active-active sites, separated by commas.
 pub const PEERS_DIRECTIVE: &str = "kv-site-peers";
 
-/// The most bytes of the stream in one answer. Clients wait while they are copied.
+/// Maximum number of stream bytes per reply. Clients are blocked while the bytes are copied.
 pub const PIECE: usize = 256 * 1024;
 
-/// A standby that lags by more milliseconds is not in sync, and no switchover begins.
+/// Maximum lag in milliseconds at which a standby counts as in sync and a switchover may start.
 pub const MOST_LAG_MS: u64 = 5000;
 
-/// For how many milliseconds the primary must be away before `forceEpoch` acts. A failover there takes less, also that of a busy master
-/// by the default of `spec.failover.busyAfter`.
+/// How long the primary must be unavailable before `forceEpoch` takes effect, in milliseconds. Longer than a
+/// failover at the primary, even of a busy master with the default `spec.failover.busyAfter`.
 pub const FORCE_AFTER_MS: u64 = 20_000;
 
 /// `spec.sites.mode`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// One site takes writes, and the other follows it.
+    /// One site accepts writes, and the other replicates from it.
     #[default]
     Standby,
-    /// All sites take writes, and merge those of the others.
+    /// All sites accept writes and merge each other's writes.
     ActiveActive,
 }
 
-/// What the link is to do.
+/// Settings of the cross-site replicator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LinkSettings {
     /// The mode.
     pub mode: Mode,
-    /// The other sites. A standby and its primary have one.
+    /// The peer sites. Exactly one in standby mode.
     pub peers: Vec<PeerSettings>,
 }
 
-/// How the link reaches another site.
+/// Connection settings for a peer site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PeerSettings {
-    /// The name of that site.
+    /// The peer's name.
     pub name: String,
-    /// The host of any of its nodes. With TLS, the certificate of all its nodes must have this name.
+    /// The host of any of the peer's nodes. With TLS, every node's certificate must be valid for this name.
     pub host: String,
-    /// The port there.
+    /// The port on that host.
     pub port: u16,
-    /// The folder of the Secret with `password`, and perhaps `username`.
+    /// Directory where the Secret with `password` and an optional `username` is mounted.
     pub secret_dir: PathBuf,
-    /// The file with the authorities that sign its certificate; `None` for plaintext.
+    /// CA bundle for verifying the peer's certificate. `None` for plaintext.
     pub ca_file: Option<PathBuf>,
 }
 
-/// What the link reports to the operator.
+/// The replicator's report to the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SiteReport {
-    /// The stage of this site; `None` until the sites have met.
+    /// This site's stage. `None` until the sites have paired.
     pub stage: Option<Stage>,
-    /// The age of the newest state of the primary that the standby has whole; `None` until it has a full copy.
+    /// The age of the newest primary state that the standby has fully applied. `None` until the initial sync
+    /// completes.
     pub lag_ms: Option<u64>,
     /// The number of slots that the standby has yet to copy.
     pub slots_to_copy: usize,
-    /// The number of slots that this link has copied since its start.
+    /// Number of slots copied since the replicator started.
     pub copied_slots: u64,
     /// The site that `spec.sites.primary` names at the other site; `None` while that is not known.
     pub primary_at_peer: Option<String>,
-    /// What this site has last given up, when it returned.
+    /// The writes that this site last discarded when it rejoined as a standby.
     pub discarded: Option<Discarded>,
-    /// What keeps the sites from being in sync. An active-active site has only its own faults here.
+    /// Why the sites are not in sync. In active-active mode, this covers only local problems.
     pub problem: Option<Problem>,
-    /// At an active-active site: how far it has the writes of each other one. Of the fields above it has only `problem`.
+    /// Active-active only: replication status per peer. In that mode, `problem` is the only field above that
+    /// is used.
     pub peers: BTreeMap<String, PeerReport>,
-    /// At an active-active site: the conflicts that its masters have met since their start.
+    /// Active-active only: the number of conflicts that the local masters have seen since they started.
     pub conflicts: Option<u64>,
 }
 
-/// What the link of an active-active site reports about another site.
+/// Replication status for one active-active peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PeerReport {
-    /// The age of the newest state of that site of which this one has all writes; `None` until the link knows of one.
+    /// The age of the newest peer state that this site has fully applied. `None` until known.
     pub lag_ms: Option<u64>,
     /// The number of slots that are yet to be merged from a copy.
     pub slots_to_copy: usize,
-    /// Why its writes do not arrive, or what differs in its spec.
+    /// Why the peer's writes are not arriving, or how its spec differs.
     pub problem: Option<Problem>,
 }

@@ -1,4 +1,4 @@
-//! What a shard keeps about the sites, and the changes that its master allows.
+//! A shard's persistent cross-site state (its "record"), and the transitions that its master allows.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use crate::id::ClusterUid;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
-/// The most imports that a record tells apart.
+/// Maximum number of imports that a record tracks separately.
 const MOST_IMPORTS: usize = 8;
 
-/// What a site does in a site epoch.
+/// A site's role in a site epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SiteRole {
-    /// It follows the primary of the epoch.
+    /// Replicates from the epoch's primary.
     #[default]
     Standby,
-    /// It takes writes.
+    /// Accepts writes.
     Primary,
-    /// It was the primary, and has stopped for good, so that the standby can take over.
+    /// A former primary that has irrevocably stopped accepting writes so that the standby can take over.
     Demoted,
 }
 
-/// The receipt of a promotion without the consent of the primary.
+/// The record (receipt) of a promotion forced without the primary's agreement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Forced {
@@ -31,23 +31,25 @@ pub struct Forced {
     pub site: String,
     /// The site epoch that began.
     pub epoch: u64,
-    /// When, in milliseconds since 1970.
+    /// Unix time of the promotion, in milliseconds.
     pub time_ms: u64,
-    /// The site had all writes up to this time of the primary's clock; `None` if it had been demoted itself.
+    /// The time, by the primary's clock, up to which the site had all writes. `None` if the site was itself a
+    /// demoted primary.
     pub synced_ms: Option<u64>,
-    /// The offset up to which it had the stream of each shard of the primary.
+    /// The offset applied from each of the primary's shards.
     pub offsets: BTreeMap<u16, u64>,
-    /// Slots that were being copied anew, and so lack older keys, too.
+    /// Slots that were in the middle of a resync, and may therefore be missing older keys too.
     pub partial: SlotSet,
 }
 
-/// A site epoch, and the role of a site in it. A shard only ever goes on to later stages.
+/// A site epoch and a site's role in it. A shard's stage only ever advances.
 ///
-/// One site has the odd epochs, and the other the even ones. So no epoch has two primaries, even by force.
+/// One site owns the odd epochs and the other the even ones, so no epoch has two primaries, even after a
+/// forced promotion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Stage {
-    /// The UIDs of the two clusters that first met. Sites of different pairs have unrelated data.
+    /// The UIDs of the two clusters that originally paired. Sites from different pairs have unrelated data.
     pub pair: String,
     /// The site epoch.
     pub epoch: u64,
@@ -77,7 +79,7 @@ impl Stage {
         self.epoch.saturating_add(if matches!(self.role, SiteRole::Standby) { 1 } else { 2 })
     }
 
-    /// The receipt, if this very epoch began by force.
+    /// The receipt, if this epoch began with a forced promotion.
     #[must_use]
     pub fn force(&self) -> Option<&Forced> {
         self.forced.as_ref().filter(|forced| forced.epoch == self.epoch)
@@ -101,22 +103,22 @@ pub struct Position {
     pub shard: u16,
     /// Its [`Record::life`].
     pub life: u32,
-    /// The digest of its key groups, by which keys were put into slots; empty for none.
+    /// Digest of the key groups that the shard used to map keys to slots. Empty if there are none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub groups: String,
-    /// The id of its history.
+    /// The shard's replication ID.
     pub replid: String,
     /// The offset.
     pub offset: u64,
     /// No command between this offset and `offset` has changed data.
     pub data_offset: u64,
-    /// The database that the stream has selected there.
+    /// The database selected in the stream at `offset`.
     pub db: usize,
-    /// If not 0, only so many parts of the data at this point have arrived.
+    /// If non-zero, the copy at this position is incomplete, and only this many parts have arrived.
     pub parts: u32,
 }
 
-/// Slots whose keys are as they were at a position.
+/// A set of slots whose keys reflect the same replication position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// The slots.
@@ -125,7 +127,7 @@ pub struct Place {
     pub position: Position,
 }
 
-/// The positions of slots. Each slot has at most one, and equal contents compare as equal.
+/// Maps each slot to at most one position. Kept in canonical form, so equal mappings compare equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Places(Vec<Place>);
 
@@ -141,7 +143,7 @@ impl Places {
         self.iter().fold(SlotSet::default(), |all, place| all.union(&place.slots))
     }
 
-    /// The slots of which only a part has arrived.
+    /// The slots that have been only partially copied.
     #[must_use]
     pub fn partial(&self) -> SlotSet {
         let partial = self.iter().filter(|place| place.position.parts > 0);
@@ -155,7 +157,7 @@ impl Places {
         Self(self.iter().filter(|place| !place.slots.is_disjoint(slots)).map(cut).collect())
     }
 
-    /// Gives these slots this position.
+    /// Sets the position of `slots`.
     pub fn set(&mut self, slots: &SlotSet, position: Position) {
         let mut all = slots.clone();
         for place in std::mem::take(&mut self.0) {
@@ -179,77 +181,83 @@ impl FromIterator<Place> for Places {
     }
 }
 
-/// The writes that a former primary gives up, because the other site was promoted without them.
+/// The writes that a former primary discards because the other site was promoted without them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Discarded {
-    /// The site epoch of which it heard.
+    /// The new site epoch.
     pub epoch: u64,
-    /// When it heard, in milliseconds since 1970.
+    /// When the former primary learned of the epoch, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The other site has all writes up to this time; `None` if that is not known.
     pub since_ms: Option<u64>,
-    /// The bytes of the stream that the other site lacks, at the most; `None` if that is not known.
+    /// Upper bound on the stream bytes that the other site is missing, if known.
     pub bytes: Option<u64>,
 }
 
-/// Data that the primary has lost, and the standby has.
+/// Data that the primary has lost but the standby still has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// A shard of the primary that has started empty, or from older files.
+    /// A shard of the primary that restarted empty or from older files.
     pub shard: u16,
-    /// The slots that such shards had.
+    /// The slots of all such shards.
     pub slots: SlotSet,
 }
 
-/// What a shard keeps about the sites. It changes in one transaction with the data that it describes.
+/// A shard's persistent cross-site state. It is updated in the same transaction as the data that it
+/// describes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Record {
-    /// The cluster. Another one that adopts its data ignores the record.
+    /// The owning cluster. Another cluster that imports the data ignores the record.
     pub uid: ClusterUid,
-    /// A random number that is lost with the shard's data. It is 0 if the shard had no slots when it got the record.
+    /// A random incarnation number that is lost along with the shard's data. 0 if the shard had no slots when
+    /// the record was created.
     pub life: u32,
     /// The stage.
     pub stage: Stage,
     /// At a standby, the positions of the slots. Slots without one are yet to be copied.
     pub places: Places,
-    /// At a standby, the time of the primary's clock up to which the site has all writes; `None` until it has a full copy.
+    /// At a standby: the time, by the primary's clock, up to which the site has all writes. `None` until the
+    /// initial sync completes.
     pub synced_ms: Option<u64>,
-    /// At a primary after a switchover: the slots that were as at the other site, and the point in the own stream at which they were.
+    /// At a primary after a switchover: the slots that were identical at both sites, and the local stream
+    /// position at that time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began: Option<Place>,
-    /// At a primary, the slots that have moved here, each with an offset at or behind the beginning of its move. A slot that has come back
-    /// is deleted in the stream before that.
+    /// At a primary: the slots migrated to this shard, each with an offset at or after the start of the
+    /// migration. If a slot has returned, the stream deletes its keys before that offset.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<(SlotSet, u64)>,
-    /// At a standby, what it must not copy. Later the primary may show no sign of the loss: its slots move on, and its histories change.
+    /// At a standby: slots that must not be copied because the primary lost their data. Recorded here because
+    /// slot migrations and new replication IDs can later hide the loss.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
-    /// What the shard has last given up.
+    /// The writes that the shard last discarded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub discarded: Option<Discarded>,
 }
 
-/// `KV SITE ENTER`.
+/// The argument of `KV SITE ENTER`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// The stage to go on to.
+    /// The stage to advance to.
     pub stage: Stage,
-    /// For the way back after a switchover: where the writes of the new primary begin.
+    /// For reversing replication after a switchover: the positions where the new primary's writes begin.
     pub places: Places,
 }
 
-/// `KV SITE APPLY`: what its commands do to the positions.
+/// The argument of `KV SITE APPLY` that describes how its commands advance the slots' positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     /// The site epoch.
     pub epoch: u64,
     /// The key groups by which the commands were routed.
     pub groups: KeyGroups,
-    /// The slots, which include those of all commands.
+    /// The affected slots, including those of every command in the batch.
     pub slots: SlotSet,
-    /// Their positions before. With any others the batch is refused, so none is applied twice or out of order.
+    /// The slots' expected current positions. A mismatch rejects the batch, so none is applied twice or out
+    /// of order.
     pub from: Places,
     /// Their position afterwards.
     pub to: Position,
@@ -257,42 +265,43 @@ pub struct Batch {
     pub replaces: bool,
 }
 
-/// What a master knows of itself when it changes its record.
+/// The master's local state at the time of a record update.
 #[derive(Clone, Debug, Default)]
 pub struct Local {
     /// Its cluster.
     pub uid: ClusterUid,
     /// Its slots.
     pub slots: SlotSet,
-    /// The end of its stream. Its `life` is a random number, which a new record gets.
+    /// The end of its stream. The `life` field is a random number for use in a new record.
     pub end: Position,
     /// How many keys it has.
     pub keys: u64,
-    /// The offset after the last change of data.
+    /// The offset after the last command that modified data.
     pub data_offset: u64,
     /// Its clock, in milliseconds since 1970.
     pub now_ms: u64,
 }
 
-/// Why a master does not change its record.
+/// Why a master rejects a record update.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The order is for other sites.
+    /// The order is for a different pair of sites.
     #[error("this shard belongs to another pair of sites")]
     OtherPair,
-    /// A copy would delete keys that never were those of a site.
+    /// Becoming a standby would delete keys that predate the pairing.
     #[error(
-        "this shard has keys of its own; to give them up, remove spec.sites, run FLUSHALL, and add spec.sites again"
+        "this shard has keys of its own; to discard them, remove spec.sites, run FLUSHALL, and add \
+         spec.sites again"
     )]
     NotEmpty,
-    /// The shard has gone on.
+    /// The shard is in a different stage.
     #[error("this shard is {1:?} in site epoch {0}")]
     OtherStage(u64, SiteRole),
     /// A promotion would lose keys.
-    #[error("only a part of the slots {0} has arrived")]
+    #[error("slots {0} have been only partially copied")]
     Partial(SlotSet),
-    /// The batch does not continue what the shard has.
-    #[error("the slots have other positions, or belong to another shard")]
+    /// The batch does not follow on from the shard's current positions.
+    #[error("the slots are at other positions, or belong to another shard")]
     OtherPositions,
     /// The batch would replace keys that only the standby has.
     #[error("shard {0} of the primary has lost the data of these slots")]
@@ -300,10 +309,11 @@ pub enum Refused {
 }
 
 impl Record {
-    /// The record after an order. To repeat an order changes nothing.
+    /// Returns the record that results from an order. Orders are idempotent.
     ///
     /// # Errors
-    /// If the order is older than the record, is for other sites, would delete keys of the shard's own, or would promote a part of a copy without force.
+    /// If the order is older than the record, is for a different pair of sites, would delete the shard's own
+    /// keys, or would promote a partial copy without force.
     pub fn enter(
         before: Option<&Self>,
         Order { stage, places }: Order,
@@ -355,12 +365,14 @@ impl Record {
         Ok(Self { stage, ..next })
     }
 
-    /// The record of a shard to which `slots` begin to move from a shard with the record `theirs`. They get no position.
+    /// Returns the target shard's record when `slots` start migrating to it from a shard with the record
+    /// `theirs`. The slots are not given a position.
     #[must_use]
     pub fn inherit(before: Option<&Self>, theirs: &Self, slots: &SlotSet, local: &Local) -> Self {
         let mut next = before.cloned().unwrap_or_else(|| Self::blank(local));
         if before.is_some() && !local.slots.is_empty() {
-            // The link brings a shard with slots to its stage: only the link knows the positions for the way back.
+            // Leave the stage of a shard with slots to the replicator, which alone knows the positions for
+            // reversing replication.
             next.synced_ms = next.synced_ms.min(theirs.synced_ms);
         } else if next.stage.rank() <= theirs.stage.rank() {
             (next.stage, next.synced_ms, next.began) = (theirs.stage.clone(), theirs.synced_ms, None);
@@ -377,19 +389,19 @@ impl Record {
         next
     }
 
-    /// Adds to the slots that are not to be copied.
+    /// Adds to the set of slots that must not be copied.
     pub fn note_loss(&mut self, loss: &Loss) {
         let known = self.loss.get_or_insert_with(|| loss.clone());
         known.slots = loss.slots.clone().union(&known.slots);
     }
 
-    /// The loss that was noted, if it is of any of these slots.
+    /// The recorded loss, if it affects any of `slots`.
     #[must_use]
     pub fn loss_of(&self, slots: &SlotSet) -> Option<&Loss> {
         self.loss.as_ref().filter(|loss| !loss.slots.is_disjoint(slots))
     }
 
-    /// The slots that have begun to move here at or behind an offset.
+    /// The slots whose migration to this shard started at or after `offset`.
     #[must_use]
     pub fn imported_since(&self, offset: u64) -> SlotSet {
         let later = self.imports.iter().filter(|(_, began)| *began >= offset);
@@ -404,7 +416,7 @@ impl Record {
         if self.stage.rank() == (epoch, SiteRole::Standby) { Ok(()) } else { Err(self.other_stage()) }
     }
 
-    /// Checks that a batch continues what a shard with these slots has.
+    /// Checks that a batch follows on from the current positions of a shard that owns `slots`.
     ///
     /// # Errors
     /// If it does not.

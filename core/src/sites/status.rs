@@ -1,4 +1,4 @@
-//! What masters tell the links of both sites, and how far a standby is by that.
+//! The status that masters report to both sites' replicators, and the standby progress derived from it.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use crate::id::ClusterUid;
 use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
-/// What `spec.sites` asks for.
+/// The desired state from `spec.sites`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Wish {
     /// The name of this site.
     pub site: String,
-    /// The site that is to take writes.
+    /// The site that should accept writes.
     pub primary: String,
-    /// The epoch that this site may begin without the other; 0 for none.
+    /// The epoch that this site may enter without the other site's agreement; 0 for none.
     pub force_epoch: u64,
 }
 
 impl Wish {
-    /// Whether a shard with this record takes writes. The wish counts only while there is none.
+    /// Whether a shard accepts writes. `wish` matters only if the shard has no record yet.
     #[must_use]
     pub fn takes_writes(wish: Option<&Self>, record: Option<&Record>) -> bool {
         match record {
@@ -34,7 +34,7 @@ impl Wish {
     }
 }
 
-/// The masters of a cluster, at the addresses that the client who asks can reach.
+/// A cluster's masters, with addresses that the requesting client can reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Masters {
     /// The cluster.
@@ -45,7 +45,7 @@ pub struct Masters {
     pub others: Vec<(String, u16)>,
 }
 
-/// The state of a master that has its lease.
+/// The status of a master that holds its lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
@@ -53,9 +53,9 @@ pub struct Status {
     pub uid: ClusterUid,
     /// Its shard.
     pub shard: u16,
-    /// What the operator has told it.
+    /// The desired state set by the operator.
     pub wish: Wish,
-    /// Its record; `None` until the sites have met, and after a loss of its data.
+    /// The shard's record. `None` before the sites have paired, and after data loss.
     pub record: Option<Record>,
     /// Its slots.
     pub slots: SlotSet,
@@ -63,46 +63,47 @@ pub struct Status {
     pub groups: KeyGroups,
     /// How many databases it has.
     pub databases: usize,
-    /// How many keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Its stream.
+    /// The state of its replication stream.
     pub head: Head,
-    /// The offset after its last change of data.
+    /// The offset after the last command that modified data.
     pub data_offset: u64,
-    /// Whether enough replicas follow it. Otherwise it confirms its stream without them, and a failover can still take that back.
+    /// Whether the master has enough replicas. If not, it confirms its stream without them, and a failover
+    /// can still roll back confirmed data.
     pub has_replicas: bool,
-    /// An offset at which the stream has the present stage. A demoted shard has no write behind it.
+    /// An offset by which the stream contains the current stage. A demoted shard has no writes after it.
     pub staged: u64,
-    /// An offset at which the stream has the present positions.
+    /// An offset by which the stream contains the current positions.
     pub applied: u64,
     /// Its clock, in milliseconds since 1970.
     pub now_ms: u64,
-    /// The digest of its libraries of functions.
+    /// Digest of its function libraries.
     pub libraries_digest: String,
-    /// The digest of its table of users.
+    /// Digest of its user table.
     pub users_digest: String,
 }
 
 impl Status {
-    /// Its stage, though a failover may still take that back.
+    /// The current stage, which a failover may still roll back.
     #[must_use]
     pub fn stage(&self) -> Option<&Stage> {
         self.record.as_ref().map(|record| &record.stage)
     }
 
-    /// Its stage, if a failover keeps it.
+    /// The current stage, if it would survive a failover.
     #[must_use]
     pub fn confirmed_stage(&self) -> Option<&Stage> {
         self.stage().filter(|_| self.head.confirmed >= self.staged)
     }
 
-    /// Whether a failover keeps it in this role, in the epoch of `stage`.
+    /// Whether the master's confirmed stage is `role` in the epoch of `stage`.
     #[must_use]
     pub fn is(&self, role: SiteRole, stage: &Stage) -> bool {
         self.confirmed_stage().is_some_and(|own| own.pair == stage.pair && own.rank() == (stage.epoch, role))
     }
 
-    /// The point at this offset of its stream.
+    /// The position at `offset` in this master's stream.
     #[must_use]
     pub fn position(&self, offset: u64, db: usize) -> Position {
         let groups = Some(&self.groups).filter(|groups| !groups.is_empty());
@@ -118,7 +119,7 @@ impl Status {
         }
     }
 
-    /// Whether its stream goes on from a position.
+    /// Whether replication from this master can resume at `position`.
     #[must_use]
     pub fn continues(&self, position: &Position) -> bool {
         let (replid, data_offset) = (position.replid.clone(), position.data_offset);
@@ -126,8 +127,8 @@ impl Status {
         own == *position && self.head.continues(&position.replid, position.offset)
     }
 
-    /// Whether it has lost data that it had confirmed at a position: it has started empty since, or from older files. Heartbeats
-    /// and messages are no data.
+    /// Whether the shard has lost data that it had confirmed at `position`, by restarting empty or from older
+    /// files. Heartbeats and Pub/Sub messages do not count as data.
     #[must_use]
     pub fn has_lost(&self, position: &Position) -> bool {
         let life = self.record.as_ref().map_or(0, |record| record.life);
@@ -141,7 +142,7 @@ impl Status {
         position.shard == self.shard && (is_behind || (life != 0 && life != position.life))
     }
 
-    /// What a standby needs of it to have its stream up to `offset`.
+    /// The target that a standby must reach to have this master's stream up to `offset`.
     #[must_use]
     pub fn reach(&self, offset: u64) -> Reach {
         Reach { slots: self.slots.clone(), position: self.position(offset, 0) }
@@ -163,14 +164,14 @@ impl Reach {
     }
 }
 
-/// The loss that a master of the standby has noted.
+/// The loss recorded by any of the standby's masters.
 #[must_use]
 pub fn noted_loss(standby: &[Status]) -> Option<&Loss> {
     standby.iter().find_map(|master| master.record.as_ref()?.loss.as_ref())
 }
 
-/// A loss that some master of the standby is yet to note. The primary must have answered after the standby: an older state of it can
-/// look like a loss.
+/// Finds a loss that some standby master has not recorded yet. `primary` must have been queried after
+/// `standby`, because a stale primary status can look like a loss.
 #[must_use]
 pub fn new_loss(standby: &[Status], primary: &[Status]) -> Option<Loss> {
     let records = || standby.iter().flat_map(|master| &master.record);
@@ -188,13 +189,13 @@ pub fn new_loss(standby: &[Status], primary: &[Status]) -> Option<Loss> {
     records().filter_map(|record| record.loss.clone()).chain(seen).find(is_new)
 }
 
-/// Whether these masters have all slots.
+/// Whether the masters together cover all slots.
 #[must_use]
 pub fn is_whole(masters: &[Status]) -> bool {
     masters.iter().fold(SlotSet::default(), |all, one| all.union(&one.slots)) == SlotSet::all()
 }
 
-/// Whether each slot of a standby is at or behind these points of the primary's streams.
+/// Whether every slot of a standby is at or past the given points in the primary's streams.
 #[must_use]
 pub fn has_all(standby: &[Status], primary: &[Reach]) -> bool {
     let primary: BTreeMap<_, _> = primary.iter().map(|reach| (reach.position.shard, reach)).collect();
@@ -211,7 +212,8 @@ pub fn has_all(standby: &[Status], primary: &[Reach]) -> bool {
     all == SlotSet::all()
 }
 
-/// The time of the primary's clock up to which a standby has all writes; `None` unless it has a full copy.
+/// The time, by the primary's clock, up to which a standby has all writes. `None` until the initial sync
+/// completes.
 #[must_use]
 pub fn synced_ms(standby: &[Status]) -> Option<u64> {
     let serving = standby.iter().filter(|master| !master.slots.is_empty());

@@ -1,5 +1,5 @@
-//! Two sites in a small simulation: links with old views, orders that arrive late, failovers that lose what was not confirmed, and users
-//! who change their minds.
+//! A small two-site simulation with stale replicator views, delayed orders, failovers that lose unconfirmed
+//! data, and changing specs.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::slot::{Slot, SlotSet, even_share};
 const NAMES: [&str; 2] = ["eu", "us"];
 const SHARDS: [u16; 2] = [2, 3];
 
-/// A slot for each pair of shards that share some.
+/// One representative slot for each pair of shards with overlapping slots.
 const SLOTS: [Slot; 4] = [0, 6000, 9000, 16000];
 
 #[derive(Clone, Default)]
@@ -21,11 +21,11 @@ struct State {
     data: BTreeMap<Slot, Vec<u32>>,
 }
 
-/// A shard. Its stream is the list of its states.
+/// A simulated shard. Its stream is modelled as a list of states.
 #[derive(Clone)]
 struct Shard {
     stream: Vec<State>,
-    /// What does not follow from the stream.
+    /// The status fields that are not derived from the stream.
     status: Status,
 }
 
@@ -73,10 +73,11 @@ impl Shard {
 struct World {
     random: fastrand::Rng,
     sites: [Vec<Shard>; 2],
-    /// What each link last heard of each shard of each site.
+    /// Each replicator's latest view of every shard at both sites.
     views: [[BTreeMap<u16, Status>; 2]; 2],
     orders: Vec<(usize, u16, Order)>,
-    /// For how long each link has found the other site away, and the time between two of its rounds.
+    /// How long each replicator has seen the other site as unavailable. `round_ms` is the interval between
+    /// rounds.
     away_ms: [u64; 2],
     round_ms: u64,
     copies: u32,
@@ -156,7 +157,7 @@ impl World {
         }
     }
 
-    /// Brings a shard of a standby to what a shard of its primary has confirmed.
+    /// Catches up a standby shard with the confirmed state of a primary shard.
     fn follow(&mut self, site: usize, index: usize, from: usize) {
         let source = self.sites[1 - site][from].clone();
         let (theirs, shard) = (source.status(), &mut self.sites[site][index]);
@@ -231,7 +232,7 @@ impl World {
         assert!(self.was_forced || !self.sites.iter().all(writes), "both sites take writes");
     }
 
-    /// Lets everything happen in turn, until both sites name and have this primary.
+    /// Sets `primary` in both specs and runs without faults until both sites converge on it.
     fn settle(&mut self, primary: usize) {
         (0..2).for_each(|site| self.wish(site, primary, 0));
         for _ in 0..12 {
@@ -264,7 +265,7 @@ fn seeds() -> u64 {
     if std::env::var_os("KV_TEST_LONG").is_some() { 150 } else { 30 }
 }
 
-/// Runs worlds, and returns each after it has settled.
+/// Runs one simulation per seed, and yields each after it has converged.
 fn worlds(has_failovers: bool, has_force: bool) -> impl Iterator<Item = World> {
     (0..seeds()).map(move |seed| {
         println!("seed {seed}");
@@ -334,7 +335,7 @@ fn force_needs_the_next_epoch_and_a_full_copy_and_works_once() {
     assert!(decide(&own, &[], "eu", FORCE_AFTER_MS).is_empty());
     assert_eq!(hindrance(&own, &[], "eu"), Some(Hindrance::NoFullCopy));
 
-    // The value is left in the spec, and the site is later demoted, or the standby again.
+    // A leftover `forceEpoch` has no effect when the site is later demoted or becomes the standby again.
     for (epoch, role) in [(2, Demoted), (3, Standby)] {
         let mut own = world.statuses(1);
         own.iter_mut()
@@ -375,7 +376,7 @@ fn sites_that_do_not_fit_get_no_orders_and_a_reason() {
             with(&us, |one| one.wish.primary = "us".into()),
             "TooFewReplicas",
         ),
-        // The primary was made anew, and is empty.
+        // The primary was recreated and is empty.
         (&new_eu, us.clone(), "Unrelated"),
         (&us, new_eu.clone(), "Unrelated"),
         (
@@ -454,7 +455,7 @@ fn a_loss_stays_known_when_the_primary_no_longer_shows_it() {
     let loss = new_loss(&own, &emptied).unwrap();
     assert_eq!(loss, Loss { shard: 1, slots: even_share(1, 2) });
 
-    // One master that has noted it is enough for all.
+    // A loss recorded by one master propagates to all.
     for index in 0..3 {
         own[index].record.as_mut().unwrap().note_loss(&loss);
         assert_eq!(new_loss(&own, &well).as_ref(), (index < 2).then_some(&loss));
@@ -474,7 +475,7 @@ fn only_commands_with_data_can_be_lost() {
     let record = Some(Record { life: 7, ..Record::default() });
     let position =
         Position { life: 7, replid: "a".into(), offset: 90, data_offset: 50, ..Position::default() };
-    // After a restart it may have changed its master again, and written more than it has lost.
+    // Since restarting, the shard may have failed over again and written more than it lost.
     for previous in ["a", "b"] {
         let has_lost = |switch| {
             let previous = Some((previous.into(), switch));

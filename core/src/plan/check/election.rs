@@ -1,4 +1,4 @@
-//! Rules about who may lead: at first, after a master was lost, and when a user has given up nodes.
+//! Safety rules for choosing a master: at bootstrap, in a failover, and in a forced failover.
 
 use super::Rules;
 use super::facts::Facts;
@@ -13,21 +13,15 @@ pub(super) fn check_founding(facts: &Facts<'_>, config: &ShardConfig, rules: &mu
     let all = (0..=facts.spec.replicas_per_shard).all(|ordinal| {
         facts.heard().any(|(node, report)| node.ordinal == ordinal && report.config.is_none())
     });
-    rules.must(all || is_new, "a shard is founded when all of its nodes answer and none has a config");
+    rules.must(all || is_new, "bootstrap requires that all nodes respond and none has a configuration");
     let copies = usize::from(config.acknowledge.copies());
-    rules.must(
-        config.members.len() >= copies.max(1),
-        "a shard is founded with as many nodes as it needs copies",
-    );
+    rules.must(config.members.len() >= copies.max(1), "bootstrap requires at least as many nodes as copies");
     let there = facts.shard.map(|shard| shard.nodes.as_slice()).unwrap_or_default();
     let there: Vec<_> = there.iter().filter(|node| !is_new || node.report.is_some()).collect();
-    rules.must(
-        there.len() == facts.heard().count(),
-        "a shard is founded when every node that is there answers",
-    );
+    rules.must(there.len() == facts.heard().count(), "bootstrap requires that every existing node responds");
     let most = facts.heard().map(|(_, report)| (report.data, report.write_epoch, report.offset)).max();
     let master = facts.heard_from(config.master).map(|(_, r)| (r.data, r.write_epoch, r.offset));
-    rules.must(master == most, "the founder with the most data leads");
+    rules.must(master == most, "the node with the most data must be the first master");
 }
 
 pub(super) fn check_election(
@@ -38,7 +32,7 @@ pub(super) fn check_election(
     rules: &mut Rules,
 ) {
     let (total, mut answering) = facts.voters(old);
-    // A node that could not write the promise of this epoch to its disk cannot lead, whatever data it has.
+    // A node that could not persist its promise for this epoch cannot become master, regardless of its data.
     answering.retain(|report| report.disk_error.is_none() || report.promised >= config.epoch);
     let votes_still = |voter: &Member| config.voters().any(|kept| kept.id == voter.id);
     let forced = facts.shard.and_then(|shard| shard.forced) == Some(old.epoch);
@@ -47,7 +41,7 @@ pub(super) fn check_election(
         let all = (0..=facts.spec.replicas_per_shard)
             .all(|ordinal| facts.heard().any(|(node, _)| node.ordinal == ordinal));
         if all || !gives_up {
-            return rules.must(all, "a shard is founded anew when all of its nodes answer");
+            return rules.must(all, "bootstrapping again requires that all nodes respond");
         }
     }
     let lets_go = |report: &NodeReport| !report.bound || facts.has_ended();
@@ -68,33 +62,37 @@ pub(super) fn check_election(
     let witness = if bound { 0 } else { even };
     rules.must(
         2 * (promises + witness) > total + even,
-        format!("a majority promised: {promises} of {total} members"),
+        format!("a majority must promise; got {promises} of {total} members"),
     );
     let votes = old.electorates().any(|electorate| electorate.voters.contains(&master.id));
-    rules.must(master.promised == config.epoch && votes, "the new master is a voter and promised");
-    // A silent former member may have more data, too.
+    rules.must(master.promised == config.epoch && votes, "the new master must be a voter that has promised");
+    // An unresponsive former member may also have more data.
     let known = |former: &Member| facts.heard_from(former.id).is_some() || facts.replaced(former);
     let all_answer = answering.len() == total && old.former.iter().all(known);
     let of_source = old.source.is_some() && master.write_epoch == Epoch(0);
     rules.must(
         master.data == DataState::Live || all_answer || of_source,
-        "restored data leads only when all answer",
+        "a node with restored data may be elected only if all voters respond",
     );
     for other in answering {
-        // Restored data leads only if all voters answer, see above. Then it may be newer than the live data of others.
+        // A node with restored data is elected only if all voters respond (see above). Its data may then be
+        // newer than other nodes' live data.
         let trust = |report: &NodeReport| report.data.min(DataState::Restored);
-        rules.must(trust(other) <= trust(master), "no member has more trustworthy data");
-        // The offset says nothing about a copy that was still being received when the parent was lost.
+        rules.must(
+            trust(other) <= trust(master),
+            "no member may have more trustworthy data than the new master",
+        );
+        // The offset is meaningless for a node that was in a full resync when its upstream was lost.
         let comparable = other.data >= DataState::Restored && (all_answer || other.data == master.data);
         let same_history = other.replid == master.replid && comparable;
         rules.must(
             of_source || !same_history || other.offset <= master.offset,
-            "no member has more of the same history",
+            "no member may be ahead of the new master in the same history",
         );
     }
 }
 
-/// If a user has given up the silent nodes, the answering ones go on alone.
+/// Checks a forced failover, in which the responsive nodes continue without the others.
 fn check_forced(
     facts: &Facts<'_>,
     old: &ShardConfig,
@@ -112,21 +110,24 @@ fn check_forced(
     let promised = |report: &&&NodeReport| report.promised == config.epoch && lets_go(report);
     rules.must(
         answering.iter().all(|report| promised(&report)),
-        "all who answer promised, and none hears the master",
+        "all responsive nodes must have promised and no longer hear from the master",
     );
     let same = config.members.len() == answering.len()
         && answering.iter().all(|report| config.member(report.id).is_some());
-    rules.must(same && config.overlap.is_empty(), "who answers makes up the shard, and nobody else");
-    rules.must(master.data >= DataState::Restored, "an empty node is not forced to lead");
+    rules.must(same && config.overlap.is_empty(), "the new members must be exactly the responsive nodes");
+    rules.must(master.data >= DataState::Restored, "a forced failover must not promote an empty node");
     let copies = usize::from(config.acknowledge.copies());
     let kept = copies <= config.members.len() || !matches!(config.acknowledge, Acknowledge::Quorum { .. });
-    rules.must(kept, "no more copies are promised than there are nodes");
+    rules.must(kept, "the number of copies must not exceed the number of nodes");
     for other in answering.iter().filter(|other| other.replid == master.replid && other.data == master.data) {
-        rules.must(other.offset <= master.offset, "no member has more of the same history");
+        rules.must(
+            other.offset <= master.offset,
+            "no member may be ahead of the new master in the same history",
+        );
     }
 }
 
-/// Of the voters that acknowledged a write, at least one must be among those that elect.
+/// Checks that the election quorum intersects every write quorum.
 fn check_copies(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, total: usize, rules: &mut Rules) {
     let members: Vec<NodeId> = old.members.iter().map(|member| member.id).collect();
     let own = old.acknowledge.holds_replies().then(|| (members, usize::from(old.acknowledge.copies())));
@@ -147,11 +148,11 @@ fn check_copies(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, tota
         rules.must(
             everybody || live + copies > voters.len(),
             format!(
-                "{live} of {} voters that hold their data promised, where {copies} acknowledge",
+                "only {live} of {} voters promised with live data, but writes have {copies} copies",
                 voters.len()
             ),
         );
     }
     let changed = config.acknowledge != old.acknowledge || config.overlap != old.overlap;
-    rules.must(!changed, "an election leaves acknowledgements alone");
+    rules.must(!changed, "an election must not change the acknowledgement settings");
 }

@@ -10,7 +10,7 @@ pub(super) struct Facts<'a> {
     pub spec: &'a ClusterSpec,
     pub observed: &'a Observed,
     pub shard: Option<&'a ShardObserved>,
-    /// The nodes whose reports are about this cluster, this shard and their own name.
+    /// The nodes whose reports match this cluster, this shard and the expected node name.
     pub reports: Vec<(&'a NodeObserved, &'a NodeReport)>,
     pub newest: Option<&'a ShardConfig>,
 }
@@ -41,10 +41,10 @@ impl<'a> Facts<'a> {
         self.heard().find(|(_, report)| report.id == id)
     }
 
-    /// The present master, if it answers and leads.
+    /// The current master, if it responds and is acting as master.
     pub fn serving(&self) -> Option<(&'a NodeObserved, &'a NodeReport)> {
         let newest = self.newest?;
-        // A node that promised a newer epoch before it had the config of the vote can never lead by that vote.
+        // A vote is void if its candidate promised a newer epoch before receiving that vote's configuration.
         let is_void = |vote: Vote| {
             let missed = |report: &NodeReport| {
                 let config = report.config.as_ref().map_or(Epoch(0), |config| config.epoch);
@@ -58,7 +58,8 @@ impl<'a> Facts<'a> {
         self.heard_from(newest.master).filter(|(_, report)| report.state == NodeState::Master && !superseded)
     }
 
-    /// Whether the present master certainly acknowledges nothing: its process has ended, or it says that it is no master.
+    /// Whether the current master definitely acknowledges no writes, because it has exited or reports that it
+    /// is not a master.
     pub fn has_ended(&self) -> bool {
         let Some(config) = self.newest else { return false };
         let name = config.members.iter().find(|member| member.id == config.master).map(|member| &member.name);
@@ -82,13 +83,15 @@ impl<'a> Facts<'a> {
             || self.is_not_preferred(node)
     }
 
-    /// The most nodes that the shard may have. A second one takes over data of which there is only one copy, in memory.
+    /// Maximum number of nodes in the shard. A single-node, in-memory shard may have a temporary second node
+    /// to take over its data.
     pub fn most_nodes(&self) -> usize {
         let alone = self.spec.replicas_per_shard == 0 && !self.spec.durable;
         usize::from(self.spec.nodes_per_shard()) + usize::from(alone)
     }
 
-    /// Whether another node of the shard is on a machine with fewer masters than the machine of this one.
+    /// Whether another node of the shard runs on a host with at least two fewer masters than this master's
+    /// host.
     fn is_crowded(&self, master: &NodeObserved) -> bool {
         if master.site.machine.is_none() {
             return false;
@@ -107,7 +110,7 @@ impl<'a> Facts<'a> {
         others.into_iter().any(|node| masters(node.site.machine.as_ref()) + 1 < crowd)
     }
 
-    /// Whether this master should be brought back to a preferred node, which has been in sync for long enough.
+    /// Whether the master role should fail back to a preferred node that has been in sync for long enough.
     pub fn is_not_preferred(&self, master: &NodeObserved) -> bool {
         let Some(Preferred { home, failback_ms: Some(after) }) = &self.spec.preferred else { return false };
         let lives_there = |node: &NodeObserved| match home {
@@ -140,7 +143,8 @@ impl<'a> Facts<'a> {
         wished || self.heard().any(asked)
     }
 
-    /// Whether exactly the specified nodes exist, none is about to go, and each does what the newest config says.
+    /// Whether exactly the specified nodes exist, none is terminating, and all are in sync with the newest
+    /// configuration.
     pub fn whole(&self) -> bool {
         let (Some(config), Some(shard)) = (self.newest, self.shard) else { return false };
         let well = |node: &NodeObserved| {

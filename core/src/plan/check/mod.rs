@@ -1,5 +1,5 @@
-//! A second opinion on plans: safety rules that are written without the planner's helpers. So a mistake must be made twice
-//! to go unseen. Tests and simulations check every plan.
+//! Independent safety checks for plans. They do not use the planner's helpers, so a mistake has to be made
+//! twice to go unnoticed. Tests and simulations check every plan.
 
 mod election;
 mod facts;
@@ -34,7 +34,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Checks a plan against the state that it was made from. Returns no violations if it breaks no rule.
+/// Checks a plan against the state that it was computed from, and returns all violations.
 #[must_use]
 pub fn check(spec: &ClusterSpec, observed: &Observed, plan: &Plan) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -70,41 +70,41 @@ fn check_step(facts: &Facts<'_>, shard: &ShardPlan, rules: &mut Rules) {
             let over = facts.serving().is_some() || facts.has_ended();
             rules.must(
                 *consent != Consent::Ended || over,
-                "nobody is told that a master has ended of which that is not known",
+                "ENDED may be sent only if the master is known to have stopped or agrees",
             );
         }
         Step::Do(Action::Pause { master, target, epoch, .. }, _) => {
             let serving = facts.serving();
             let config = facts.newest.is_some_and(|config| config.epoch == *epoch);
-            rules.must(config, "a pause is for the present epoch");
+            rules.must(config, "a pause must use the current epoch");
             rules.must(
                 serving.is_some_and(|(node, report)| report.id == *master && facts.must_go(node, report)),
-                "only a serving master that must go is paused",
+                "only a serving master that has to step down may be paused",
             );
-            rules.must(facts.heard_from(*target).is_some(), "the target of a pause answers");
+            rules.must(facts.heard_from(*target).is_some(), "the switchover target must be responsive");
         }
         Step::Do(Action::CutOver { master, epoch }, _) => {
             let follows =
                 facts.newest.is_some_and(|config| config.epoch == *epoch && config.source.is_some());
-            rules.must(follows && facts.spec.source.is_none(), "a cut-over was asked for by the user");
+            rules.must(follows && facts.spec.source.is_none(), "a cutover must be requested by the user");
             rules.must(
                 facts.serving().is_some_and(|(_, report)| report.id == *master),
-                "a cut-over is the serving master's",
+                "a cutover must be sent to the serving master",
             );
         }
         Step::Do(Action::Replace { node, template }, _) => check_replace(facts, node, *template, rules),
         Step::Do(Action::Import { master, epoch, slots, .. }, _) => {
             check_master(facts, *master, *epoch, rules);
             let own = facts.newest.is_some_and(|config| !config.slots.is_disjoint(slots));
-            rules.must(!own, "a shard imports no slots that it has");
+            rules.must(!own, "a shard must not import slots that it owns");
         }
         Step::Do(Action::Hold { master, epoch, slots, .. }, _) => {
             check_master(facts, *master, *epoch, rules);
             let own = facts.newest.is_some_and(|config| config.slots.is_superset(slots));
-            rules.must(own, "a shard holds writes to slots that it has");
+            rules.must(own, "a shard may pause writes only to slots that it owns");
         }
         Step::Do(Action::Accept { config, first, then }, _) => {
-            rules.must(!then.contains(first), "the first one is not told twice");
+            rules.must(!then.contains(first), "the first node must not be sent the configuration twice");
             check_accept(facts, config, *first, rules);
         }
     }
@@ -113,7 +113,7 @@ fn check_step(facts: &Facts<'_>, shard: &ShardPlan, rules: &mut Rules) {
 fn check_master(facts: &Facts<'_>, master: NodeId, epoch: Epoch, rules: &mut Rules) {
     let present = facts.newest.is_some_and(|config| config.epoch == epoch);
     let serves = facts.serving().is_some_and(|(_, report)| report.id == master);
-    rules.must(present && serves, "only the serving master is asked, under the present epoch");
+    rules.must(present && serves, "the request must go to the serving master and use the current epoch");
 }
 
 fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut Rules) {
@@ -121,38 +121,40 @@ fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut 
     let found = nodes.iter().find(|other| other.name == node);
     rules.must(
         found.is_some_and(|node| node.template == template && node.presence != Presence::Leaving),
-        "a node is replaced as it was seen, and not twice",
+        "a replaced node must have the observed template and not be terminating already",
     );
-    rules.must(template != Template::Current, "only an outdated node is replaced");
+    rules.must(template != Template::Current, "only an outdated node may be replaced");
     match facts.heard().find(|(other, _)| other.name == node) {
-        None => {
-            rules.must(template == Template::Stuck, "a node that does not answer is replaced if it is stuck")
-        }
+        None => rules
+            .must(template == Template::Stuck, "an unresponsive node may be replaced only if it is stuck"),
         Some((_, report)) => {
-            rules.must(facts.whole(), "a node that answers is replaced only while all are in sync");
+            rules.must(facts.whole(), "a responsive node may be replaced only while all nodes are in sync");
             let leads = facts.newest.is_some_and(|config| config.master == report.id);
             let alone = facts.spec.replicas_per_shard == 0 && facts.spec.durable;
-            rules.must(!leads || alone, "a master is replaced only if there can be no other");
+            rules.must(!leads || alone, "a master may be replaced only if it can have no successor");
         }
     }
 }
 
 fn check_prepare(facts: &Facts<'_>, epoch: Epoch, nodes: &[NodeId], consent: Consent, rules: &mut Rules) {
-    rules.must(!nodes.is_empty(), "somebody is asked for a promise");
+    rules.must(!nodes.is_empty(), "at least one node must be asked for a promise");
     rules.must(
         nodes.iter().all(|id| facts.heard_from(*id).is_some_and(|(_, report)| report.promised < epoch)),
-        "only those who answer and have not promised are asked",
+        "only responsive nodes that have not yet promised may be asked",
     );
-    rules.must(facts.newest.is_some_and(|config| config.epoch < epoch), "an election has a new epoch");
+    rules.must(facts.newest.is_some_and(|config| config.epoch < epoch), "an election must use a new epoch");
     if let Consent::Renewal(of) = consent {
         rules.must(
             facts.newest.is_some_and(|config| config.epoch == of),
-            "what is renewed is the newest config",
+            "only the newest configuration may be renewed",
         );
         return match facts.serving() {
-            None => rules.must(false, "only a serving master is renewed"),
+            None => rules.must(false, "a renewal requires a serving master"),
             Some((node, _)) => {
-                rules.must((epoch.0 - 1) % 16 == u64::from(node.ordinal), "the epoch is one of the master's");
+                rules.must(
+                    (epoch.0 - 1) % 16 == u64::from(node.ordinal),
+                    "the epoch must belong to the master",
+                );
             }
         };
     }
@@ -163,7 +165,8 @@ fn check_prepare(facts: &Facts<'_>, epoch: Epoch, nodes: &[NodeId], consent: Con
         });
         rules.must(
             facts.must_go(node, master) && caught_up,
-            "no election while the master serves, but for a switchover with writes held and a successor in sync",
+            "no election while the master serves, except for a switchover with writes paused and a \
+             successor in sync",
         );
     }
 }
@@ -172,35 +175,47 @@ fn check_accept(facts: &Facts<'_>, config: &ShardConfig, first: NodeId, rules: &
     if let Err(error) = config.validate() {
         rules.must(false, error.to_string());
     }
-    rules.must(config.uid == facts.observed.uid && config.shard == rules.shard, "a config is for its shard");
+    rules.must(
+        config.uid == facts.observed.uid && config.shard == rules.shard,
+        "the configuration must match the cluster and shard",
+    );
     for (_, report) in &facts.reports {
         if let Some(known) = &report.config {
-            rules.must(known.epoch != config.epoch || known == config, "one config only for an epoch");
+            rules.must(
+                known.epoch != config.epoch || known == config,
+                "an epoch must have only one configuration",
+            );
         }
     }
     if facts.newest == Some(config) {
         return;
     }
-    rules.must(first == config.master, "the master hears first of a new config");
+    rules.must(first == config.master, "the master must receive a new configuration first");
     let Some((node, master)) = facts.heard_from(config.master) else {
-        return rules.must(false, "the new master answers");
+        return rules.must(false, "the new master must be responsive");
     };
-    rules.must((config.epoch.0 - 1) % 16 == u64::from(node.ordinal), "the epoch is one of the new master's");
-    rules.must(master.promised <= config.epoch, "the new master has promised no newer epoch");
+    rules.must(
+        (config.epoch.0 - 1) % 16 == u64::from(node.ordinal),
+        "the epoch must belong to the new master",
+    );
+    rules.must(master.promised <= config.epoch, "the new master must not have promised a newer epoch");
     match facts.newest {
         None => check_founding(facts, config, rules),
         Some(old) => {
-            rules.must(config.epoch > old.epoch, "epochs grow");
+            rules.must(config.epoch > old.epoch, "epochs must increase");
             check_source(facts, old, config, master, rules);
             check_transfers(facts, old, config, rules);
             match facts.serving() {
                 Some((_, serving)) => {
-                    rules.must(serving.id == config.master, "a serving master is not replaced");
+                    rules.must(serving.id == config.master, "a serving master must not be replaced");
                     check_voters(facts, old, config, serving, rules);
                     let (total, answering) = facts.voters(old);
                     let promises = answering.iter().filter(|r| r.promised == config.epoch).count();
                     let witness = usize::from(total % 2 == 0);
-                    rules.must(2 * (promises + witness) > total + witness, "a majority agreed to a change");
+                    rules.must(
+                        2 * (promises + witness) > total + witness,
+                        "a majority must agree to a change",
+                    );
                 }
                 None => check_election(facts, old, config, master, rules),
             }
@@ -218,15 +233,15 @@ fn check_source(
     rules: &mut Rules,
 ) {
     match (&old.source, &config.source) {
-        (None, Some(_)) => rules.must(false, "no source replaces the data of a shard"),
+        (None, Some(_)) => rules.must(false, "a source must not overwrite a shard's data"),
         (Some(_), None) => {
             let same = |other: &NodeReport| other.replid == master.replid && other.write_epoch > Epoch(0);
             let written = facts.heard().any(|(_, other)| same(other));
             let complete = master.source.as_ref().is_some_and(|source| source.complete);
             let asked = facts.spec.source.is_none() && facts.serving().is_some() && complete;
-            rules.must(asked || written, "a source is followed until all of it is here");
+            rules.must(asked || written, "a source must be followed until all its data has arrived");
             let alone = !written && !(0..facts.spec.shards).all(|shard| has_all(facts, shard));
-            rules.must(!alone, "the masters of a cluster are cut over from together");
+            rules.must(!alone, "all shards must cut over together");
         }
         _ => {}
     }
@@ -241,8 +256,8 @@ fn has_all(facts: &Facts<'_>, shard: u16) -> bool {
     facts.newest.is_some_and(|config| config.source.is_none()) || facts.serving().is_some_and(complete)
 }
 
-/// If the newest config of a shard may be lost, the shard takes only slots that no other shard has, and drops only slots
-/// that another one has.
+/// A shard whose newest configuration may be lost can adopt only slots that no other shard owns, and drop
+/// only slots that another shard owns.
 fn check_claims(
     facts: &Facts<'_>,
     config: &ShardConfig,
@@ -252,8 +267,8 @@ fn check_claims(
 ) {
     let others = facts.observed.shards.iter().filter(|shard| shard.index != config.shard);
     let others: Vec<_> = others.map(|shard| Facts::of(facts.spec, facts.observed, shard.index)).collect();
-    // A majority has the newest config, or has just granted a lease under it. Or the other shard is as uncertain as this
-    // one, and comes later.
+    // The other shard's slots are certain if a majority has its newest configuration or has just granted a
+    // lease under it. An equally uncertain shard is also accepted if it has a higher index.
     let is_sure = |other: &Facts<'_>, newest: &ShardConfig| {
         let leads = other.serving().is_some_and(|(_, master)| {
             master.bound && master.config.as_ref().is_some_and(|own| own.epoch == newest.epoch)
@@ -269,15 +284,16 @@ fn check_claims(
     };
     rules.must(
         adopted.is_empty() || others.iter().all(has_none),
-        "a slot that another shard may have is not taken without a certificate",
+        "taking a slot that another shard may own requires a certificate",
     );
     let elsewhere = others.iter().filter_map(|other| other.newest);
     let elsewhere = elsewhere.fold(SlotSet::default(), |all, newest| all.union(&newest.slots));
-    rules.must(elsewhere.is_superset(dropped), "no slot is given away without a certificate");
+    rules.must(elsewhere.is_superset(dropped), "handing over a slot requires a certificate");
 }
 
-/// Slots change hands only by certificates. The source shard writes one into its config while it holds writes and the
-/// target shard has all data; then the target shard does. Each side deletes its certificate when the other side knows.
+/// Slots change owner only through transfer certificates. The source adds one to its configuration while its
+/// writes are paused and the target has all the data; the target then does the same. Each side removes its
+/// certificate once the other side has recorded the previous step.
 fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, rules: &mut Rules) {
     let lost = old.slots.clone().without(&config.slots);
     let gained = config.slots.clone().without(&old.slots);
@@ -292,8 +308,8 @@ fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, r
     if facts.serving().is_none() {
         check_claims(facts, config, &gained.without(&sums(&taken)), &lost.without(&sums(&given)), rules);
     } else {
-        rules.must(sums(&given) == lost, "no slot is given away without a certificate");
-        rules.must(sums(&taken) == gained, "no slot is taken without a certificate");
+        rules.must(sums(&given) == lost, "handing over a slot requires a certificate");
+        rules.must(sums(&taken) == gained, "taking a slot requires a certificate");
     }
     for transfer in &given {
         let export = facts.serving().and_then(|(_, master)| master.export.as_ref());
@@ -304,18 +320,19 @@ fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, r
         });
         rules.must(
             held && transfer.from == config.shard,
-            "slots are given away while writes to them are held",
+            "slots may be handed over only while writes to them are paused",
         );
-        rules.must(arrived(facts, transfer), "slots are given away when all of them have arrived");
+        rules
+            .must(arrived(facts, transfer), "slots may be handed over only after all their data has arrived");
     }
     for transfer in &taken {
         let source = Facts::of(facts.spec, facts.observed, transfer.from);
         let given = source.newest.filter(|newest| newest.given.contains(transfer));
         rules.must(
             given.is_some_and(|given| source.accepted_by_majorities(given)),
-            "slots are taken when a majority of the source shard knows that they were given away",
+            "slots may be taken only after a majority of the source shard knows of the handover",
         );
-        rules.must(arrived(facts, transfer), "slots are taken when all of them have arrived");
+        rules.must(arrived(facts, transfer), "slots may be taken only after all their data has arrived");
     }
     for transfer in new(&old.given, &config.given) {
         let target = Facts::of(facts.spec, facts.observed, transfer.to);
@@ -325,7 +342,7 @@ fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, r
         let took = target.newest.filter(has);
         rules.must(
             took.is_some_and(|took| target.accepted_by_majorities(took)),
-            "what was given away is kept until a majority of the target shard has it",
+            "the source must keep its certificate until a majority of the target shard has the slots",
         );
     }
     for transfer in new(&old.taken, &config.taken) {
@@ -333,12 +350,12 @@ fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, r
         let forgot = source.newest.filter(|newest| !newest.given.contains(&transfer));
         rules.must(
             forgot.is_some_and(|forgot| source.accepted_by_majorities(forgot)),
-            "a certificate is kept until a majority of the source shard has forgotten it",
+            "the target must keep its certificate until a majority of the source shard has dropped it",
         );
     }
 }
 
-/// Whether the target shard's master has all writes from before the certificate's hold.
+/// Whether the target's master has all writes that precede the transfer's write pause.
 fn arrived(facts: &Facts<'_>, transfer: &Transfer) -> bool {
     let target = Facts::of(facts.spec, facts.observed, transfer.to);
     let import = target.serving().and_then(|(_, master)| master.import.as_ref());
@@ -348,7 +365,8 @@ fn arrived(facts: &Facts<'_>, transfer: &Transfer) -> bool {
     })
 }
 
-/// When voters or copies change, the old and the new ones overlap until both have all earlier writes.
+/// When the voters or the number of copies change, the old and new quorums must overlap until both have all
+/// earlier writes.
 fn check_voters(
     facts: &Facts<'_>,
     old: &ShardConfig,
@@ -370,14 +388,19 @@ fn check_voters(
     if someone_left && config.overlap.is_empty() {
         let counts_no_more = |one: &Electorate| [Vec::new(), next.clone()].contains(&left(&one.voters));
         let only_copies = !holds && old.overlap.iter().all(counts_no_more);
-        rules
-            .must(same && settled || only_copies, "an overlap ends when what was written before is with all");
-        return rules.must(known || only_copies, "an overlap ends when majorities know of it");
+        rules.must(
+            same && settled || only_copies,
+            "an overlap may end only when both quorums have all earlier writes",
+        );
+        return rules.must(
+            known || only_copies,
+            "an overlap may end only when a majority of each electorate knows of it",
+        );
     }
     let same = same || !holds && left(&ids(old)) == next;
     let more = usize::from(!same);
-    rules.must(config.overlap.len() <= old.overlap.len() + more, "no more overlap than there were changes");
-    rules.must(same || !config.overlap.is_empty(), "a change of who keeps acknowledged writes overlaps");
+    rules.must(config.overlap.len() <= old.overlap.len() + more, "each change may add at most one overlap");
+    rules.must(same || !config.overlap.is_empty(), "changing the write quorum requires an overlap");
 }
 
 fn check_workload(facts: &Facts<'_>, plan: &Plan, shard: &ShardPlan, rules: &mut Rules) {
@@ -391,16 +414,22 @@ fn check_workload(facts: &Facts<'_>, plan: &Plan, shard: &ShardPlan, rules: &mut
         let others = others.filter_map(|other| Facts::of(facts.spec, facts.observed, other.index).newest);
         let own = facts.newest.map(slots).unwrap_or_default();
         let left = others.fold(own, |left, other| left.without(&slots(other)));
-        return rules.must(left.is_empty(), "a shard with slots has a workload");
+        return rules.must(left.is_empty(), "a shard with slots must have a workload");
     };
-    rules.must(workload.nodes >= facts.spec.nodes_per_shard(), "a workload has the nodes of the spec");
+    rules.must(
+        workload.nodes >= facts.spec.nodes_per_shard(),
+        "a workload must have at least the specified number of nodes",
+    );
     for (node, report) in &facts.reports {
         let is_member = facts.newest.is_some_and(|config| config.member(report.id).is_some());
-        rules.must(!is_member || node.ordinal < workload.nodes, "no member is taken away");
+        rules.must(!is_member || node.ordinal < workload.nodes, "scaling down must not remove a member");
     }
     if facts.serving().is_none() {
         let present = facts.shard.and_then(|shard| shard.workload_nodes).unwrap_or(0);
-        rules.must(workload.nodes >= present, "nothing is taken away while nobody serves");
+        rules.must(
+            workload.nodes >= present,
+            "a workload must not shrink while the shard has no serving master",
+        );
     }
 }
 
@@ -419,7 +448,8 @@ fn check_slots(plan: &Plan) -> Vec<Violation> {
         let kept = config.given.iter().filter(|given| !is_taken(given));
         config.slots = kept.fold(config.slots.clone(), |slots, given| slots.union(&given.slots));
     }
-    // The config in sight may be older than a transfer of its slots. That is harmless unless the shard gets new slots.
+    // The observed configuration may predate a transfer of its slots. That is harmless unless the shard gains
+    // slots.
     let present = |index: u16| plan.shards.iter().find(|shard| shard.index == index)?.config.as_ref();
     let overlaps = |config: &&ShardConfig| {
         let new = match present(config.shard) {
@@ -428,7 +458,7 @@ fn check_slots(plan: &Plan) -> Vec<Violation> {
         };
         configs.iter().any(|other| other.shard != config.shard && !other.slots.is_disjoint(&new))
     };
-    let rule = "a slot belongs to one shard";
+    let rule = "a slot must belong to only one shard";
     configs
         .iter()
         .filter(overlaps)

@@ -1,4 +1,4 @@
-//! The next step of a change of key groups.
+//! Chooses the next step of a key group change.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::slot::SlotSet;
 pub(super) struct Next {
     /// The state that follows the newest one.
     pub state: Option<State>,
-    /// The masters that count, and for which groups.
+    /// The masters that should count conflicting keys, and the groups to check against.
     pub counts: BTreeMap<NodeId, KeyGroups>,
     pub delay: Option<GroupsDelay>,
 }
@@ -49,7 +49,7 @@ struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// Counts while clients can use all keys. So a change that is refused disturbs nobody.
+    /// Counts conflicting keys without blocking any, so that a rejected change does not affect clients.
     fn begin(&self, wanted: &KeyGroups) -> Next {
         let (state, old) = (self.state, self.nodes.names(Node::is_old));
         if self.is_split() {
@@ -83,7 +83,8 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Counts again while no key can come into the way. Clients may wait for such keys, so any trouble ends the check.
+    /// Counts again while no conflicting keys can be created. Clients may be blocked on such keys, so any
+    /// problem aborts the check.
     fn decide(&self, next: &KeyGroups, wanted: &KeyGroups) -> Next {
         let state = self.state;
         let keys = self.in_the_way(next);
@@ -146,7 +147,7 @@ impl<'a> Change<'a> {
 
     /// What keeps the nodes from checking a change.
     fn obstacle(&self) -> Option<GroupsDelay> {
-        // Among several shards, a count means nothing before the keys of their sources have arrived.
+        // With several shards, a count is meaningless until the keys from their sources have arrived.
         let are_sources_several =
             self.shards().count() > 1 && self.shards().any(|(_, config)| config.source.is_some());
         let is_well = |member: &Member| {
@@ -173,13 +174,13 @@ impl<'a> Change<'a> {
         Next { counts, ..Next::wait(delay) }
     }
 
-    /// What the master of a shard has counted under the present state and config.
+    /// The count from a shard's master, if it matches the current state and configuration.
     fn counted(&self, config: &ShardConfig, groups: &KeyGroups) -> Option<&'a Count> {
         let count = self.nodes.get(config.master)?.groups?.count.as_ref();
         count.filter(|count| count.is_of(groups, self.state.version, config.epoch))
     }
 
-    /// The keys in the way by their prefixes, once all masters have counted.
+    /// The number of conflicting keys per prefix, once all masters have finished counting.
     fn in_the_way(&self, groups: &KeyGroups) -> Option<BTreeMap<String, u64>> {
         let mut all = BTreeMap::<String, u64>::new();
         for (_, config) in self.shards() {
@@ -190,7 +191,8 @@ impl<'a> Change<'a> {
         Some(all)
     }
 
-    /// Whether no replica has a key that its master had deleted before it counted. A failover would bring that key back.
+    /// Whether all replicas have applied the deletions that preceded their master's count. Otherwise a
+    /// failover could bring back a conflicting key.
     fn have_replicas_caught_up(&self, groups: &KeyGroups) -> bool {
         self.shards().all(|(_, config)| {
             let report = |id| self.nodes.get(id).map(|node| node.report);

@@ -1,37 +1,38 @@
-//! Why the key groups of the spec are not in force.
+//! Reasons why the spec's key groups are not yet in effect.
 
 use std::collections::BTreeMap;
 
-/// Why the key groups of the spec are not in force.
+/// Why the spec's key groups are not yet in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupsDelay {
-    /// These keys, by the prefix of their group, would belong to another shard.
+    /// Some keys would belong to another shard. Holds their count per group prefix.
     #[error(
-        "spec.keyGroups is not applied: {}; delete them or let them expire, undo the change, or set spec.shards to 1 until it is in force",
+        "spec.keyGroups is not applied: {}; delete them or let them expire, undo the change, or set \
+         spec.shards to 1 until it takes effect",
         in_the_way(.0)
     )]
     KeysInTheWay(BTreeMap<String, u64>),
-    /// These nodes know no key groups.
+    /// These nodes do not support key groups.
     #[error("spec.keyGroups needs a newer release on {}: update spec.image", some(.0))]
     OldRelease(Vec<String>),
-    /// These nodes are silent, not in sync, or cannot write.
-    #[error("the change of spec.keyGroups waits for {} to be in sync", some(.0))]
+    /// These nodes are unresponsive, out of sync or unable to write to disk.
+    #[error("the spec.keyGroups change is waiting for {} to be in sync", some(.0))]
     Nodes(Vec<String>),
     /// Some slots have no master that serves them.
-    #[error("the change of spec.keyGroups waits until all slots are served")]
+    #[error("the spec.keyGroups change is waiting until all slots are served")]
     Masters,
-    /// Slots are on their way.
-    #[error("the change of spec.keyGroups waits for the moves of slots that have begun")]
+    /// Slot migrations are in progress.
+    #[error("the spec.keyGroups change is waiting for running slot migrations to finish")]
     Moves,
-    /// The masters count.
-    #[error("the masters look for keys that are in the way of spec.keyGroups")]
+    /// The masters are counting conflicting keys.
+    #[error("the masters are scanning for keys that conflict with spec.keyGroups")]
     Counting,
-    /// The nodes go through the stages of a change.
-    #[error("the nodes agree on spec.keyGroups")]
+    /// The nodes are going through the stages of the change.
+    #[error("the nodes are committing the spec.keyGroups change")]
     Agreeing,
-    /// These nodes put keys into their new slots.
-    #[error("keys are being put into the slots of spec.keyGroups on {}", some(.0))]
+    /// These nodes are moving keys to their new slots.
+    #[error("keys are being moved to their new slots for spec.keyGroups on {}", some(.0))]
     Regrouping(Vec<String>),
 }
 
@@ -46,7 +47,7 @@ impl GroupsDelay {
         }
     }
 
-    /// Whether it lasts until a user does something.
+    /// Whether user action is required.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::KeysInTheWay(_) | Self::OldRelease(_))
@@ -55,12 +56,12 @@ impl GroupsDelay {
 
 fn in_the_way(keys: &BTreeMap<String, u64>) -> String {
     let total: u64 = keys.values().sum();
-    let each: Vec<_> = keys.iter().map(|(prefix, count)| format!("{count} of {prefix:?}")).collect();
+    let each: Vec<_> = keys.iter().map(|(prefix, count)| format!("{count} with prefix {prefix:?}")).collect();
     let are = if total == 1 { "key is" } else { "keys are" };
-    format!("{total} {are} in the way, on another shard than the new slot ({})", some(&each))
+    format!("{total} {are} not on the shard that owns the new slot ({})", some(&each))
 }
 
-/// The first few of a list.
+/// Formats the first few items of a list.
 fn some(all: &[String]) -> String {
     const SHOWN: usize = 5;
     let shown = all.get(..SHOWN).unwrap_or(all).join(", ");

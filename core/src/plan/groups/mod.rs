@@ -1,7 +1,8 @@
-//! The plan of a cluster that may have key groups: the next step of a change of groups, and what has to wait for it.
+//! Planning with key groups: the next step of a key group change, and the steps that must wait for it.
 //!
-//! [`protocol`](crate::key_groups::protocol) has the stages of a change. Two rules surround the other steps: no node joins a
-//! shard before it has the groups of the cluster, and no slot moves before all nodes have those of the spec.
+//! [`protocol`](crate::key_groups::protocol) describes the stages of a change. Two rules constrain all other
+//! steps: a node cannot join a shard until it has the cluster's groups, and slots are not migrated until all
+//! nodes have the spec's groups.
 
 mod change;
 mod delay;
@@ -21,22 +22,23 @@ use crate::spec::ClusterSpec;
 use change::Next;
 use nodes::Nodes;
 
-/// What the nodes have answered to `KV GROUPS` since they last started; `None` for a node of a release without key groups.
+/// Each node's latest reply to `KV GROUPS` since it started. `None` if its release does not support key
+/// groups.
 pub type GroupsAnswers = BTreeMap<NodeId, Option<Report>>;
 
-/// What is to be done about key groups.
+/// The planned actions for key groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupsPlan {
     /// What to send to which node.
     pub orders: BTreeMap<NodeId, Order>,
-    /// The newest state of the cluster; `None` until a node with slots has told its own.
+    /// The cluster's newest state. `None` until a node with slots has reported its state.
     pub state: Option<State>,
-    /// Why the groups of the spec are not in force; `None` if they are, or if that is not known.
+    /// Why the spec's groups are not in effect. `None` if they are, or if this is unknown.
     pub delay: Option<GroupsDelay>,
-    /// Whether the groups of the spec are in force, or refused.
+    /// Whether the spec's groups have either taken effect or been rejected.
     pub is_settled: bool,
-    /// Whether slots stay only because of the groups.
+    /// Whether slot migration is paused only because of key groups.
     holds_moves: bool,
 }
 
@@ -53,12 +55,12 @@ pub fn plan_with_groups(
     let differs = state.as_ref().is_some_and(|state| state.groups != wanted);
     let is_under_way =
         state.as_ref().is_some_and(|state| state.stage != Stage::Open) || !nodes.regrouping().is_empty();
-    // Slots may come together on one shard, since no key is in the way there.
+    // Scaling in to a single shard is allowed, since keys cannot conflict there.
     let holds_moves = is_under_way || (differs && spec.shards > 1);
     let mut held = Cow::Borrowed(spec);
     if holds_moves {
         let rebalance = &mut held.to_mut().rebalance;
-        // What clients combine is judged when the groups are in force.
+        // Defer the check for cross-slot clients until the groups are in effect.
         (rebalance.paused, rebalance.single_server_clients) = (true, SingleServerClients::Refuse);
     }
     let mut plan = plan(&held, &nodes.without_newcomers(state.as_ref()));
@@ -79,8 +81,9 @@ pub fn plan_with_groups(
     (plan, groups)
 }
 
-/// The state of a new cluster. One that follows several masters has their keys where they have them, and so begins without
-/// groups: it gets them by a change, which checks these keys.
+/// The initial state of a new cluster. A cluster that replicates from several source masters inherits their
+/// key placement, so it starts without groups. They are added by a regular change, which checks the existing
+/// keys.
 fn first_state(spec: &ClusterSpec, wanted: &KeyGroups) -> State {
     let follows_cluster = spec.source.as_ref().is_some_and(|sources| sources.iter().count() > 1);
     match wanted.is_empty() || follows_cluster {
@@ -89,7 +92,7 @@ fn first_state(spec: &ClusterSpec, wanted: &KeyGroups) -> State {
     }
 }
 
-/// Begins no import while a node may have other groups than the cluster.
+/// Blocks new imports while any node's groups may differ from the cluster's.
 fn hold_imports(plan: &mut Plan, nodes: &Nodes<'_>, state: Option<&State>) {
     for shard in &mut plan.shards {
         if matches!(&shard.step, Step::Do(Action::Import { slots, .. }, _) if !slots.is_empty()) {
@@ -102,25 +105,26 @@ fn hold_imports(plan: &mut Plan, nodes: &Nodes<'_>, state: Option<&State>) {
 }
 
 impl GroupsPlan {
-    /// What a user has to solve before the groups of the spec can be in force.
+    /// The problem that the user must fix before the spec's groups can take effect.
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         let refusal = self.delay.as_ref().filter(|delay| delay.is_refusal())?;
         Some(Problem { reason: refusal.code().to_owned(), message: refusal.to_string() })
     }
 
-    /// The code and the text that users see for a reason of the plan.
+    /// The user-facing code and message for a plan reason.
     #[must_use]
     pub fn word(&self, reason: &Reason) -> (&'static str, String) {
         match &self.delay {
             Some(delay) if self.holds_moves && *reason == Reason::RebalancingPaused => {
-                (delay.code(), "moving slots waits until spec.keyGroups is in force".to_owned())
+                (delay.code(), "slot migration is waiting for spec.keyGroups to take effect".to_owned())
             }
             _ => (reason.code(), reason.to_string()),
         }
     }
 
-    /// Has the conditions tell of a change of groups. [`GroupsPlan::problem`] is among the problems of the status already.
+    /// Updates the conditions to reflect a key group change. The status must already include
+    /// [`GroupsPlan::problem`].
     pub fn explain(&self, status: &mut ClusterStatus) {
         let Some(delay) = &self.delay else { return };
         let paused = Reason::RebalancingPaused;

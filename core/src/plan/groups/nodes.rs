@@ -1,4 +1,4 @@
-//! What is true of the key groups of the nodes.
+//! The observed key group state of the nodes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use crate::key_groups::protocol::{Order, Report, State};
 use crate::plan::{NodeObserved, Observed, ShardObserved};
 use crate::shard::ShardConfig;
 
-/// A node that has been silent for this long gets no orders, and holds up a change.
+/// A node that has been unresponsive for this long is sent no orders and blocks any change.
 const SILENT_MS: u64 = 1000;
 
 /// A node of the cluster that has sent a report.
@@ -21,7 +21,7 @@ pub(super) struct Node<'a> {
     pub answers: bool,
     /// Whether it has been asked for its groups.
     is_asked: bool,
-    /// `None` until it has been asked, and if its release has no groups.
+    /// `None` if the node has not been queried yet or does not support groups.
     pub groups: Option<&'a Report>,
 }
 
@@ -34,7 +34,7 @@ impl Node<'_> {
         self.groups.map(|groups| &groups.state)
     }
 
-    /// Whether it may find other slots for keys than a node with `state`. Until that is known, it may.
+    /// Whether the node may map keys to different slots than `state` does. True if `state` is unknown.
     fn lacks(&self, state: Option<&State>) -> bool {
         state.is_none_or(|state| match self.state() {
             Some(own) => own != state,
@@ -43,7 +43,7 @@ impl Node<'_> {
     }
 }
 
-/// All such nodes.
+/// All nodes that have sent a report.
 pub(super) struct Nodes<'a> {
     observed: &'a Observed,
     all: BTreeMap<NodeId, Node<'a>>,
@@ -65,7 +65,7 @@ impl<'a> Nodes<'a> {
         self.all.get(&id)
     }
 
-    /// The names of the nodes that answer, and for which `is` holds.
+    /// Names of the responsive nodes that satisfy `is`.
     pub fn names(&self, is: impl Fn(&Node<'a>) -> bool) -> Vec<String> {
         let found = self.all.values().filter(|node| node.answers && is(node));
         let mut names: Vec<_> = found.map(|node| node.name.to_owned()).collect();
@@ -81,12 +81,13 @@ impl<'a> Nodes<'a> {
         self.names(|node| node.lacks(state))
     }
 
-    /// The states of the nodes that have a config. What other nodes have binds nobody.
+    /// The states of nodes that have a shard configuration. Other nodes' states are not binding.
     pub fn states(&self) -> impl Iterator<Item = &State> {
         self.all.values().filter(|node| node.report.config.is_some()).filter_map(Node::state)
     }
 
-    /// The state with the highest version, and among several the one that most nodes have. It is `first` in a new cluster.
+    /// The state with the highest version, preferring the most common one in a tie. Returns `first` for a new
+    /// cluster.
     pub fn newest(&self, first: impl FnOnce() -> State) -> Option<State> {
         let has_slots = |node: &&Node<'_>| node.report.config.as_ref().is_some_and(|it| !it.slots.is_empty());
         let mut with_slots = self.all.values().filter(has_slots).peekable();
@@ -107,7 +108,8 @@ impl<'a> Nodes<'a> {
         tally.into_iter().max_by_key(|(_, count)| *count).map(|(state, _)| state.clone())
     }
 
-    /// The cluster as if the nodes that are not part of a shard, and lack its groups, had not answered yet.
+    /// The observed state with reports hidden for nodes that have not joined a shard and do not yet have the
+    /// cluster's groups.
     pub fn without_newcomers(&self, state: Option<&State>) -> Cow<'a, Observed> {
         let is_hidden = |shard: &ShardObserved, node: &NodeObserved| {
             let known = node.report.as_ref().and_then(|report| self.get(report.id));
@@ -125,7 +127,8 @@ impl<'a> Nodes<'a> {
         observed
     }
 
-    /// Brings `state` to the nodes that lack it, has the masters in `counts` count, and asks the nodes of which more is to be known.
+    /// Builds orders that send `state` to nodes without it, ask the masters in `counts` to count, and poll
+    /// nodes whose state is unknown or changing.
     pub fn orders(
         &self,
         state: Option<&State>,

@@ -25,38 +25,39 @@ pub enum Change {
         /// The node.
         node: String,
     },
-    /// A member is fed by another parent.
+    /// A member gets a different upstream.
     Moves {
         /// The node.
         node: String,
-        /// Its new parent.
+        /// Its new upstream.
         parent: String,
     },
-    /// A member promised an epoch in an election that came to nothing. It needs a newer config to work again.
+    /// A member promised an epoch in an abandoned election, and needs a newer configuration to work again.
     TakesBack {
         /// The node.
         node: String,
     },
     /// Only the epoch changes, because nodes have agreed to a new one.
     Stays,
-    /// Writes are acknowledged in another way.
+    /// The acknowledgement mode changes.
     Acknowledges {
-        /// The new way.
+        /// The new mode.
         mode: Acknowledge,
     },
-    /// The topology changes for the next master. The present master feeds all replicas already.
+    /// The topology changes with no effect until the next master, since all replicas already replicate from
+    /// the current one.
     Reshapes,
-    /// The shard follows another source, or the same one with other settings.
+    /// The shard's source or its settings change.
     Follows {
         /// The source.
         source: String,
     },
-    /// The shard no longer follows its source, and takes writes.
+    /// The shard stops replicating from its source and starts accepting writes.
     CutsOver {
         /// The source.
         source: String,
     },
-    /// The settings of failover change.
+    /// The failover settings change.
     FailsOver,
     /// The overlap of the old and the new quorum ends.
     Settles,
@@ -86,7 +87,7 @@ pub enum Change {
         /// The slots.
         slots: SlotSet,
     },
-    /// The move is over, and its certificate is no longer needed.
+    /// The migration is complete, and its certificate is no longer needed.
     ForgetsTaken {
         /// The slots.
         slots: SlotSet,
@@ -94,7 +95,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether the change is part of a move of slots.
+    /// Whether the change is part of a slot migration.
     pub(super) fn is_transfer(&self) -> bool {
         matches!(
             self,
@@ -106,7 +107,7 @@ impl Change {
         )
     }
 
-    /// Whether the change makes no difference that a user has asked for or would notice.
+    /// Whether the change is internal: neither requested by users nor visible to them.
     pub(super) fn is_bookkeeping(&self) -> bool {
         self.is_transfer() || matches!(self, Self::Stays | Self::Settles | Self::TakesBack { .. })
     }
@@ -137,33 +138,35 @@ impl Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Adds { node } => write!(f, "adds {node} as a replica"),
+            Self::Adds { node } => write!(f, "adding {node} as a replica"),
             Self::Replaces { node } => {
-                write!(f, "{node} has come back empty, and gets a full copy of the data")
+                write!(f, "{node} has come back empty and will do a full resync")
             }
-            Self::Removes { node } => write!(f, "removes the replica {node}"),
-            Self::Moves { node, parent } => write!(f, "{node} replicates from {parent}"),
+            Self::Removes { node } => write!(f, "removing the replica {node}"),
+            Self::Moves { node, parent } => write!(f, "{node} will replicate from {parent}"),
             Self::TakesBack { node } => {
-                write!(f, "takes {node} back after an election that was not completed")
+                write!(f, "readmitting {node} after an abandoned election")
             }
             Self::Stays => {
-                write!(f, "confirms the present master and replicas")
+                write!(f, "confirming the current master and replicas")
             }
-            Self::Acknowledges { mode } => write!(f, "sets the acknowledgement of writes to {mode}"),
-            Self::Reshapes => write!(f, "applies spec.replication.topology"),
-            Self::Follows { source } => write!(f, "follows {source}"),
+            Self::Acknowledges { mode } => write!(f, "setting the write acknowledgement mode to {mode}"),
+            Self::Reshapes => write!(f, "applying spec.replication.topology"),
+            Self::Follows { source } => write!(f, "replicating from {source}"),
             Self::CutsOver { source } => {
-                write!(f, "has all data of {source}, stops following it, and takes writes")
+                write!(f, "all data from {source} has arrived; stopping replication and accepting writes")
             }
-            Self::FailsOver => write!(f, "applies spec.failover"),
-            Self::Settles => write!(f, "completes the last change of replicas or acknowledgement"),
-            Self::Awaits { slots, from } => write!(f, "awaits the slots {slots} of shard {from}"),
-            Self::Gives { slots, to } => write!(f, "gives the slots {slots} to shard {to}"),
-            Self::Takes { slots, from } => write!(f, "takes the slots {slots} of shard {from}"),
+            Self::FailsOver => write!(f, "applying spec.failover"),
+            Self::Settles => {
+                write!(f, "completing the last change to the replicas or the acknowledgement mode")
+            }
+            Self::Awaits { slots, from } => write!(f, "preparing to import slots {slots} from shard {from}"),
+            Self::Gives { slots, to } => write!(f, "handing over slots {slots} to shard {to}"),
+            Self::Takes { slots, from } => write!(f, "taking over slots {slots} from shard {from}"),
             Self::ForgetsGiven { slots } => {
-                write!(f, "deletes the slots {slots}, which another shard serves")
+                write!(f, "deleting the keys in slots {slots}, which another shard now serves")
             }
-            Self::ForgetsTaken { slots } => write!(f, "ends the move of the slots {slots}"),
+            Self::ForgetsTaken { slots } => write!(f, "completing the migration of slots {slots}"),
         }
     }
 }

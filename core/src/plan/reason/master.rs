@@ -1,23 +1,23 @@
-//! Why a master is replaced: it was lost, or it should go.
+//! Reasons for replacing a master by failover ([`Loss`]) or switchover ([`Departure`]).
 
 use serde::{Deserialize, Serialize};
 
-/// What became of a master that no longer serves.
+/// Why a master is no longer serving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Loss {
-    /// Its process has ended.
+    /// Its process has exited.
     #[error("the master {master} has exited")]
     Exited {
         /// The master.
         master: String,
     },
-    /// It has not answered for too long. The text does not say for how long: each new text would cause another event, and
-    /// another write of the status.
+    /// It has been unresponsive for too long. The message omits the duration, because every new message would
+    /// cause another event and status update.
     #[error("the master {master} does not answer")]
     Silent {
         /// The master.
         master: String,
-        /// For how long it has been silent.
+        /// How long it has been unresponsive.
         silent_ms: u64,
     },
     /// It was restarted, and may have lost the last writes.
@@ -26,13 +26,13 @@ pub enum Loss {
         /// The master.
         master: String,
     },
-    /// Its provider starts another process in its place.
-    #[error("the master {master} is being started anew")]
+    /// The provider is starting a replacement process.
+    #[error("the master {master} is being recreated")]
     Replaced {
         /// The master.
         master: String,
     },
-    /// A new node has its name, without its data.
+    /// It was replaced by a new node with the same name but none of its data.
     #[error("the master {master} has come back without its data")]
     Reborn {
         /// The master.
@@ -45,9 +45,9 @@ pub enum Loss {
         master: String,
     },
     /// The witness voted for another master, which does not answer.
-    #[error("{master} is not the master any more, and the one that was elected after it does not answer")]
+    #[error("{master} is no longer the master, and its elected successor does not answer")]
     Superseded {
-        /// The master of the newest config in sight.
+        /// The master in the newest observed configuration.
         master: String,
     },
     /// It promised a newer epoch and refuses writes.
@@ -59,8 +59,8 @@ pub enum Loss {
 }
 
 impl Loss {
-    /// Whether the master certainly acknowledges no more writes. Other nodes may still hear a silent master. A pod that is
-    /// gone from the API server, or was replaced, may still run on a machine that is out of reach.
+    /// Whether the master definitely acknowledges no more writes. An unresponsive master may still be
+    /// reachable by other nodes, and a deleted or replaced pod may still be running on a partitioned host.
     #[must_use]
     pub fn is_certain(&self) -> bool {
         match self {
@@ -89,7 +89,7 @@ impl Loss {
     }
 }
 
-/// Why a serving master should go.
+/// Why a serving master should step down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Departure {
     /// It is being deleted, or was told to stop.
@@ -99,13 +99,13 @@ pub enum Departure {
         master: String,
     },
     /// The spec asks for fewer nodes.
-    #[error("the master {master} is to be removed, since the shard has more nodes than it needs")]
+    #[error("the master {master} will be removed because the shard has more nodes than it needs")]
     Surplus {
         /// The master.
         master: String,
     },
-    /// Another node was asked to lead.
-    #[error("{successor} was asked to lead in place of {master}")]
+    /// Another node was requested as master.
+    #[error("{successor} was asked to take over from {master}")]
     Asked {
         /// The master.
         master: String,
@@ -113,7 +113,7 @@ pub enum Departure {
         successor: String,
     },
     /// It was asked to switch over to any replica.
-    #[error("the master {master} was asked for a switchover")]
+    #[error("the master {master} was asked to switch over")]
     Yielding {
         /// The master.
         master: String,
@@ -124,20 +124,20 @@ pub enum Departure {
         /// The master.
         master: String,
     },
-    /// Its machine is being drained.
-    #[error("the machine of the master {master} is being drained")]
+    /// Its host is being drained.
+    #[error("the Kubernetes node running the master {master} is being drained")]
     Draining {
         /// The master.
         master: String,
     },
-    /// Masters should live elsewhere, and a node there has been in sync for long enough.
-    #[error("the master {master} is not at the preferred place (spec.failover.preferred)")]
+    /// It is not in the preferred location, and a node there has been in sync for long enough.
+    #[error("the master {master} is not in the preferred location (spec.failover.preferred)")]
     Homing {
         /// The master.
         master: String,
     },
-    /// Its machine has more masters than the machine of a replica that has been in sync for long.
-    #[error("the machine of the master {master} has more masters than others")]
+    /// Its host runs more masters than the host of a replica that has been in sync for a while.
+    #[error("the Kubernetes node running the master {master} hosts more masters than others do")]
     Crowded {
         /// The master.
         master: String,

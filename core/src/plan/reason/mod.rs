@@ -1,4 +1,4 @@
-//! The reasons of steps. Conditions, events and log lines are all made from them.
+//! The reasons for planner steps. Conditions, events and log lines are all derived from them.
 
 use std::fmt;
 
@@ -17,28 +17,28 @@ pub use master::{Departure, DiskError, Loss};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Reason {
     /// The shard has never had a config and all of its nodes are blank.
-    #[error("starts with {master} as its first master")]
+    #[error("bootstrapping with {master} as its first master")]
     Founding {
         /// The first master.
         master: String,
     },
-    /// The shard had a config, and all nodes that held its data are gone for good.
+    /// The shard had a configuration, but all nodes that held its data are permanently lost.
     #[error(
-        "starts again without data, with {master} as its master: all nodes answer, and none has the data"
+        "starting again without data, with {master} as its master: all nodes answer, but none has the data"
     )]
     FoundingAnew {
         /// The first master.
         master: String,
     },
-    /// A change of master is under way: the nodes are asked for promises.
+    /// An election is in progress, and the nodes are being asked for promises.
     #[error("{loss}; {candidate} is being elected in its place")]
     Electing {
         /// Why the old master is replaced.
         loss: Loss,
-        /// The node that will probably lead.
+        /// The likely new master.
         candidate: String,
     },
-    /// A change of master is decided.
+    /// A new master has been elected.
     #[error("{loss}; {master} becomes the master")]
     Promoting {
         /// Why the old master is replaced.
@@ -46,58 +46,59 @@ pub enum Reason {
         /// The new master.
         master: String,
     },
-    /// A master that should go holds writes, so that its successor catches up.
-    #[error("{departure}; switching over to {successor}, and writes wait until it has caught up")]
+    /// A departing master pauses writes so that its successor can catch up.
+    #[error("{departure}; switching over to {successor}, with writes paused until it has caught up")]
     HandingOver {
-        /// Why the master should go.
+        /// Why the master is stepping down.
         departure: Departure,
         /// The successor.
         successor: String,
     },
     /// The successor has caught up with the paused master.
-    #[error("{departure}; {successor} has caught up, and is being elected")]
+    #[error("{departure}; {successor} has caught up and is being elected")]
     SwitchingOver {
-        /// Why the master should go.
+        /// Why the master is stepping down.
         departure: Departure,
         /// The successor.
         successor: String,
     },
-    /// The config changes, and the master stays.
+    /// The configuration changes, but the master stays the same.
     #[error("{}", join(.0, "; "))]
     Reconfiguring(Vec<Change>),
     /// The config should change, and the nodes are asked to agree first.
-    #[error("the nodes vote on a change: {}", join(.0, "; "))]
+    #[error("the nodes are voting on a change: {}", join(.0, "; "))]
     Agreeing(Vec<Change>),
     /// The config should change, but too few nodes answer to agree.
     #[error("too few nodes answer to vote on a change ({}): bring back {}", join(.changes, "; "), .missing.join(", "))]
     NoAgreement {
         /// What should change.
         changes: Vec<Change>,
-        /// Names of the silent members.
+        /// Names of the unresponsive members.
         missing: Vec<String>,
     },
     /// Nodes have an older config than the shard.
-    #[error("tells {} who the master and the replicas are", .nodes.join(", "))]
+    #[error("sending the current shard configuration to {}", .nodes.join(", "))]
     Informing {
         /// Names of the nodes that are notified.
         nodes: Vec<String>,
     },
-    /// The shard cannot be founded until all of its nodes answer.
-    #[error("waits for {} to answer", .nodes.join(", "))]
+    /// The shard cannot be bootstrapped until all its nodes respond.
+    #[error("waiting for {} to answer", .nodes.join(", "))]
     WaitingForNodes {
         /// Names of the missing nodes.
         nodes: Vec<String>,
     },
-    /// The shard waits for the first shard, whose first config says how all slots are divided.
-    #[error("waits until the first shard has a master")]
+    /// The shard is waiting for the first shard, whose initial configuration determines how the slots are
+    /// divided.
+    #[error("waiting until the first shard has a master")]
     WaitingForFirstShard,
-    /// The master has not answered since it started, and still may.
-    #[error("waits for the master {master} to answer")]
+    /// The master has not responded since it started, but has not timed out yet.
+    #[error("waiting for the master {master} to answer")]
     WaitingForMaster {
         /// The master.
         master: String,
     },
-    /// Too few members answer for a change of master.
+    /// Too few members respond to elect a new master.
     #[error("{loss}; {}: bring back {}", no_quorum(*.needed, *.answering), .missing.join(", "))]
     NoQuorum {
         /// Why the old master is replaced.
@@ -109,26 +110,26 @@ pub enum Reason {
         /// Names of the missing voters.
         missing: Vec<String>,
     },
-    /// The master is silent to the operator, but other nodes hear it.
-    #[error("{loss}, but was just heard by {}; it stays the master while its replicas hear it", .nodes.join(", "))]
+    /// The operator cannot reach the master, but other nodes can.
+    #[error("{loss}, but is still reachable from {}; it remains the master while its replicas can reach it", .nodes.join(", "))]
     HeardByOthers {
-        /// Why the operator takes the master for lost.
+        /// Why the operator considers the master lost.
         loss: Loss,
-        /// Names of the nodes that hear the master.
+        /// Names of the nodes that still hear from the master.
         nodes: Vec<String>,
     },
     /// None of the nodes that answer has all data, so none can become the master.
-    #[error("{loss}; no node that answers holds all of the data: bring back {}", .missing.join(", "))]
+    #[error("{loss}; no reachable node holds all of the data: bring back {}", .missing.join(", "))]
     NoCandidate {
         /// Why the old master is replaced.
         loss: Loss,
         /// Names of the missing voters.
         missing: Vec<String>,
     },
-    /// Too few nodes answer to elect a master without risk, and a user has asked to go on without the others.
+    /// Too few nodes respond for a safe election, and a user has forced a failover without the others.
     #[error(
-        "{loss}; as spec.failover.onQuorumLoss asks, {master} is made the master without {}: acknowledged writes that only \
-         those nodes hold are lost",
+        "{loss}; as requested by spec.failover.onQuorumLoss, {master} is promoted without {}: \
+         acknowledged writes that only those nodes hold are lost",
         .given_up.join(", ")
     )]
     Forcing {
@@ -136,54 +137,56 @@ pub enum Reason {
         loss: Loss,
         /// The new master.
         master: String,
-        /// Names of the nodes that are given up.
+        /// Names of the excluded nodes.
         given_up: Vec<String>,
     },
-    /// A master should go and has no successor.
-    #[error("{departure}, but no replica is in sync to take over; the master stays until one is")]
+    /// A master should step down but has no successor.
+    #[error("{departure}, but no replica is in sync to take over; waiting for one to catch up")]
     NoSuccessor {
-        /// Why the master should go.
+        /// Why the master should step down.
         departure: Departure,
     },
-    /// A master should go, but its successor lags too far behind to hold writes for it.
+    /// A master should step down, but its successor lags too far behind to justify pausing writes.
     #[error("{departure}, but {successor} is far behind; the switchover waits until it has nearly caught up")]
     SuccessorLags {
-        /// Why the master should go.
+        /// Why the master should step down.
         departure: Departure,
         /// The successor.
         successor: String,
-        /// Bytes that the successor lacks.
+        /// The successor's lag in bytes.
         bytes: u64,
     },
-    /// The master holds writes, and its successor has nearly caught up.
-    #[error("{departure}; writes are held while {successor} catches up on the last {bytes} bytes")]
+    /// The master has paused writes, and its successor has nearly caught up.
+    #[error("{departure}; writes are paused while {successor} catches up on the last {bytes} bytes")]
     CatchingUp {
-        /// Why the master should go.
+        /// Why the master is stepping down.
         departure: Departure,
         /// The successor.
         successor: String,
-        /// Bytes that the successor lacks.
+        /// The successor's lag in bytes.
         bytes: u64,
     },
     /// The config is as specified, but some nodes are not in sync yet.
-    #[error("waits for {} to be in sync", .nodes.join(", "))]
+    #[error("waiting for {} to be in sync", .nodes.join(", "))]
     NodesNotReady {
         /// Names of the nodes that are missing or not in sync.
         nodes: Vec<String>,
     },
     /// The quorum has changed, and the old and the new one do not have all earlier writes yet.
     #[error(
-        "the replicas or spec.replication.acknowledge have changed; waits until enough nodes have all earlier writes"
+        "the replicas or spec.replication.acknowledge have changed; waiting until enough nodes have all \
+         earlier writes"
     )]
     Settling,
-    /// Replies should wait for replicas, and do not, because too few replicas keep up.
+    /// Writes are acknowledged without waiting for replicas, because too few replicas are keeping up.
     #[error(
-        "the replicas do not keep up: writes are acknowledged without them (SemiSync is degraded), and may be lost with the master"
+        "the replicas are not keeping up: writes are acknowledged without them (SemiSync is degraded) and \
+         may be lost if the master fails"
     )]
     NotDurable,
     /// Nodes cannot write to their disks.
     #[error(
-        "{}; writes are not saved there: free space on the disk, or raise spec.storage.volume.size",
+        "{}; writes are not being saved there: free up disk space, or raise spec.storage.volume.size",
         join(.nodes, "; ")
     )]
     DiskFull {
@@ -191,27 +194,28 @@ pub enum Reason {
         nodes: Vec<DiskError>,
     },
     /// Volumes hold data that the source's data would replace.
-    #[error("does not follow {of}, as {} would lose data: remove spec.source, or create the cluster with empty volumes", .nodes.join(", "))]
+    #[error("not replicating from {of} because {} would lose data: remove spec.source, or create the cluster \
+         with empty volumes", .nodes.join(", "))]
     SourceRefused {
         /// The source.
         of: String,
         /// Names of the nodes that hold data.
         nodes: Vec<String>,
     },
-    /// The master connects to its source.
-    #[error("connects to {of}")]
+    /// The master is connecting to its source.
+    #[error("connecting to {of}")]
     ConnectsSource {
         /// The source.
         of: String,
     },
-    /// The master gets a snapshot from its source.
-    #[error("copies the data of {of}")]
+    /// The master is receiving a snapshot from its source.
+    #[error("copying the data from {of}")]
     CopiesSource {
         /// The source.
         of: String,
     },
     /// The master cannot follow its source.
-    #[error("cannot follow {of}: {problem}")]
+    #[error("cannot replicate from {of}: {problem}")]
     SourceFails {
         /// The source.
         of: String,
@@ -220,8 +224,8 @@ pub enum Reason {
     },
     /// The master follows its source.
     #[error(
-        "follows {of}; clients can read, and writes are refused: when status.shards[].source.lagBytes is small, \
-         remove spec.source to cut over"
+        "replicating from {of}; clients can read, but writes are rejected. When \
+         status.shards[].source.lagBytes is small, remove spec.source to cut over"
     )]
     FollowsSource {
         /// The source.
@@ -229,7 +233,8 @@ pub enum Reason {
     },
     /// The master follows its source, but a problem prevents a cut-over.
     #[error(
-        "follows {of}; clients can read, and writes are refused. A cut-over is not possible yet: {problem}"
+        "replicating from {of}; clients can read, but writes are rejected. A cutover is not possible yet: \
+         {problem}"
     )]
     FollowsSourceBut {
         /// The source.
@@ -237,26 +242,26 @@ pub enum Reason {
         /// The problem, and what the user can do.
         problem: String,
     },
-    /// A cut-over was asked for, but the master lacks too much of the source's data.
-    #[error("the cut-over from {of} waits until the lag is below 1 MB")]
+    /// A cutover was requested, but the master lags too far behind the source.
+    #[error("the cutover from {of} is waiting until the lag is below 1 MB")]
     SourceAhead {
         /// The source.
         of: String,
     },
-    /// A cut-over was asked for, but another shard is not ready yet.
-    #[error("the cut-over from {of} waits until all shards are ready for it")]
+    /// A cutover was requested, but another shard is not ready yet.
+    #[error("the cutover from {of} is waiting until all shards are ready")]
     AwaitsOtherSources {
         /// The source.
         of: String,
     },
-    /// The source takes no writes, and the rest of its data arrives.
-    #[error("is being cut over from {of}: receives the rest of its data")]
+    /// Writes to the source are paused while its remaining data is replicated.
+    #[error("cutting over from {of}: receiving the remaining data")]
     CuttingOver {
         /// The source.
         of: String,
     },
-    /// A cut-over did not succeed.
-    #[error("cannot be cut over from {of}, and tries again: {problem}")]
+    /// A cutover attempt failed.
+    #[error("the cutover from {of} failed and will be retried: {problem}")]
     CutOverFails {
         /// The source.
         of: String,
@@ -264,35 +269,39 @@ pub enum Reason {
         problem: String,
     },
     /// A node was started from an older spec, and never became ready.
-    #[error("restarts {node} with the current spec, since it does not become ready with an earlier one")]
+    #[error("restarting {node} with the current spec because it did not become ready with an earlier one")]
     Replacing {
         /// The node.
         node: String,
     },
     /// A node runs with an older spec, and all others are in sync.
-    #[error("restarts {node} with the current spec; all other nodes of the shard are in sync")]
+    #[error("restarting {node} with the current spec; all other nodes of the shard are in sync")]
     Renewing {
         /// The node.
         node: String,
     },
-    /// Clients connect by host name, and may not find a restarted node yet.
-    #[error("the switchover for the update waits until DNS caches have the new address of {node}")]
+    /// Clients connect by host name, and DNS may not resolve to a restarted node's new address yet.
+    #[error(
+        "the rolling update is waiting for DNS caches to pick up the new address of {node} before \
+         switching over"
+    )]
     NameSpreads {
         /// The node.
         node: String,
     },
-    /// The master has lost its lease, and no other node can lead.
+    /// The master has lost its lease, and no other node can take over.
     #[error(
-        "the master {master} refuses writes: it reaches too few nodes of its shard; check the network of its machine"
+        "the master {master} refuses writes: it can reach too few nodes in its shard; check its host's \
+         network"
     )]
     MasterIsolated {
         /// The master.
         master: String,
     },
-    /// The only node of a shard should be restarted or leave its machine, and its data is in memory.
+    /// A shard's only node must restart or leave its host, but its data exists only in memory.
     #[error(
-        "{node} must restart or leave its machine, and holds the only copy of its data, in memory: {spare} takes \
-         over the data first"
+        "{node} must restart or move to another Kubernetes node, but its data exists only in memory: \
+         {spare} takes over the data first"
     )]
     Sparing {
         /// The first node.
@@ -301,101 +310,106 @@ pub enum Reason {
         spare: String,
     },
     /// A master should import slots from another shard.
-    #[error("asks shard {from} for the slots {slots}{}", .failed.as_ref().map(|why| format!(" again; the last attempt failed: {why}")).unwrap_or_default())]
+    #[error("importing slots {slots} from shard {from}{}", .failed.as_ref().map(|why| format!(" again; the last attempt failed: {why}")).unwrap_or_default())]
     Importing {
         /// The slots.
         slots: SlotSet,
-        /// Index of the shard that has the slots.
+        /// Index of the source shard.
         from: u16,
         /// Why the last attempt failed, if there was one.
         failed: Option<String>,
     },
-    /// A master imports slots that should no longer move.
-    #[error("gives up the import of the slots {slots} from shard {from}: they no longer need to move")]
+    /// A master is importing slots that no longer need to migrate.
+    #[error("cancelling the import of slots {slots} from shard {from}: they no longer need to move")]
     GivingUpImport {
         /// The slots.
         slots: SlotSet,
-        /// Index of the shard that has the slots.
+        /// Index of the source shard.
         from: u16,
     },
-    /// Slots move to another shard. The old shard serves them meanwhile.
-    #[error("the slots {slots} move from shard {from} to shard {to}")]
+    /// Slots are being migrated. The source shard keeps serving them in the meantime.
+    #[error("migrating slots {slots} from shard {from} to shard {to}")]
     MovingSlots {
         /// The slots.
         slots: SlotSet,
-        /// Index of the shard that has the slots.
+        /// Index of the source shard.
         from: u16,
-        /// Index of the shard that gets the slots.
+        /// Index of the target shard.
         to: u16,
     },
-    /// Slots are about to change hands, and writes to them are held for a moment.
+    /// Slot ownership is about to be transferred, and writes to the slots are briefly paused.
     #[error(
-        "the slots {slots} change their owner from shard {from} to shard {to}; writes to them are held for a moment"
+        "transferring ownership of slots {slots} from shard {from} to shard {to}; writes to them are \
+         briefly paused"
     )]
     HoldingSlots {
         /// The slots.
         slots: SlotSet,
-        /// Index of the shard that had the slots.
+        /// Index of the source shard.
         from: u16,
-        /// Index of the shard that gets the slots.
+        /// Index of the target shard.
         to: u16,
     },
     /// Slots should move, but their data would not fit.
     #[error(
-        "slots are not moved to shard {shard}: it would lack {megabytes}mb of memory for their data; raise \
-         spec.config.maxmemory by that (if it is not set, spec.resources.limits.memory), delete data, or raise spec.shards; with \
-         spec.storage.tiering a larger volume helps, too"
+        "cannot migrate slots to shard {shard}: it needs {megabytes}mb more memory for their data; raise \
+         spec.config.maxmemory by that amount (or spec.resources.limits.memory if maxmemory is not set), \
+         delete data, or raise spec.shards; with spec.storage.tiering, a larger volume also helps"
     )]
     NoRoom {
-        /// The shard that would lack most memory.
+        /// The shard with the largest memory shortfall.
         shard: u16,
-        /// Megabytes that it would lack.
+        /// The shortfall in megabytes.
         megabytes: u64,
     },
     /// There should be a second shard, but clients need all keys on one server.
     #[error(
-        "slots stay on one shard: clients that know no cluster use keys of several slots together (the last one {} s ago), which a \
-         second shard would refuse (CROSSSLOT); have them use a client for clusters, or set \
-         spec.rebalance.singleServerClients to Refuse",
+        "slots stay on one shard: non-cluster-aware clients are sending cross-slot requests (most \
+         recently {} s ago), which would fail with a second shard (CROSSSLOT); switch them to a \
+         cluster-aware client, or set spec.rebalance.singleServerClients to Refuse",
         .ago_ms / 1000
     )]
     SingleServerClients {
-        /// Milliseconds since a client last used keys of several slots together.
+        /// Milliseconds since the last cross-slot request.
         ago_ms: u64,
     },
-    /// There should be a second shard, but the master is of a release that moves only database 0, and has keys in another.
+    /// There should be a second shard, but the master's release can migrate only database 0, and another
+    /// database has keys.
     #[error(
-        "slots stay on one shard: database {database} has keys, and the master's image is too old to move any database but 0; \
-         update spec.image"
+        "slots stay on one shard: database {database} has keys, and the master's image is too old to \
+         migrate databases other than 0; update spec.image"
     )]
     OtherDatabase {
         /// The first such database.
         database: u32,
     },
     /// Slots should move, but a user has paused rebalancing.
-    #[error("slots do not move while spec.rebalance.paused is true")]
+    #[error("slot migration is paused because spec.rebalance.paused is true")]
     RebalancingPaused,
-    /// Slots should move, but between nodes of different releases.
-    #[error("slots do not move between nodes of different releases, and wait until all nodes are upgraded")]
+    /// Slots should migrate, but the nodes run different releases.
+    #[error("slots cannot migrate between nodes of different releases; waiting until all nodes are upgraded")]
     ReleasesDiffer,
-    /// A node should lead or get slots, but external clients could not follow yet.
+    /// A node should become master or receive slots, but external clients cannot reach it yet.
     #[error(
-        "waits until clients from outside can reach {node}: it has no external address yet, or has just started"
+        "waiting until external clients can reach {node}: it has no external address yet, or has just \
+         started"
     )]
     NotExposed {
         /// The node.
         node: String,
     },
-    /// The shard is one more than specified, and will be removed.
-    #[error("is no longer needed for spec.shards, and is removed as soon as its slots and keys have moved")]
+    /// The shard exceeds the specified shard count and will be removed.
+    #[error(
+        "no longer needed for spec.shards; it will be removed once its slots and keys have been migrated"
+    )]
     Retiring,
     /// A node of another cluster or shard answers at the address of a node.
     #[error(
-        "a foreign node answers at the address of {node}, and is not used: {found}; if that lasts, stop it (on Kubernetes \
-         delete the pod {node}), which loses data that it has only in memory"
+        "ignoring a foreign node that answers at the address of {node}: {found}; if this persists, stop \
+         it (on Kubernetes, delete the pod {node}); any data that it holds only in memory will be lost"
     )]
     StrayNode {
-        /// The node whose address it is.
+        /// The expected node.
         node: String,
         /// The node that answers there.
         found: String,
@@ -486,10 +500,10 @@ impl Reason {
         }
     }
 
-    /// Why the master is replaced; `None` if this is not about a change of master.
+    /// Why the master is being replaced, or `None` if this reason is not about a failover or switchover.
     ///
-    /// `begun` says whether a change of master had begun before. Then the old master has stepped down, or was voted out,
-    /// because of that change.
+    /// `begun` is true if the replacement was already in progress, which is then why the old master stepped
+    /// down or was voted out.
     #[must_use]
     pub fn cause(&self, begun: bool) -> Option<Cause> {
         let cause = |planned, code: &str, message| Some(Cause { planned, code: code.to_owned(), message });
@@ -501,21 +515,20 @@ impl Reason {
         }
         let loss = self.loss()?;
         match loss {
-            Loss::Fenced { .. } if !begun => {
-                cause(None, loss.code(), format!("{loss}, as others asked it to"))
-            }
+            Loss::Fenced { .. } if !begun => cause(None, loss.code(), format!("{loss} on request")),
             Loss::Fenced { .. } | Loss::Superseded { .. } => cause(None, loss.code(), loss.to_string()),
             _ => cause(Some(false), loss.code(), loss.to_string()),
         }
     }
 
-    /// Whether clients wait for the next step, so that the next pass should follow at once.
+    /// Whether clients are blocked until the next step, so that the next pass should run immediately.
     #[must_use]
     pub fn is_pressing(&self) -> bool {
         matches!(self, Self::CatchingUp { .. } | Self::CuttingOver { .. } | Self::HoldingSlots { .. })
     }
 
-    /// Whether the step is one of many in a move of slots. Users are only notified when a move begins and ends.
+    /// Whether this is an intermediate step of a slot migration. Users are notified only when a migration
+    /// starts and finishes.
     #[must_use]
     pub fn is_detail(&self) -> bool {
         match self {
@@ -527,8 +540,8 @@ impl Reason {
         }
     }
 
-    /// Whether the step is only a means to an end that has an event of its own, such as the vote on a change. It is logged, and causes no
-    /// event.
+    /// Whether the step is part of a larger operation that has its own event, such as the vote on a change.
+    /// Such steps are logged but emit no event.
     #[must_use]
     pub fn is_inner_step(&self) -> bool {
         match self {
@@ -536,7 +549,7 @@ impl Reason {
             | Self::Informing { .. }
             | Self::SwitchingOver { .. }
             | Self::CuttingOver { .. } => true,
-            // The rest of a switchover.
+            // The remaining steps of a switchover.
             Self::Electing { .. } | Self::Promoting { .. } => !self.is_warning(),
             Self::Reconfiguring(changes) => changes.iter().all(Change::is_bookkeeping),
             _ => self.is_detail(),
@@ -573,7 +586,8 @@ impl Reason {
     }
 }
 
-/// Why the nodes that answer cannot elect a master. They may be enough in number, and yet lack acknowledged writes.
+/// Explains why the responsive nodes cannot elect a master. Even if there are enough of them, they may be
+/// missing acknowledged writes.
 fn no_quorum(needed: usize, answering: usize) -> String {
     let answer = match answering {
         0 => "none answers".to_owned(),
@@ -582,10 +596,11 @@ fn no_quorum(needed: usize, answering: usize) -> String {
         _ => format!("{answering} nodes answer"),
     };
     if answering < needed {
-        format!("electing a new master takes {needed} of the shard's nodes, and {answer}")
+        format!("electing a new master requires {needed} of the shard's nodes, but {answer}")
     } else {
         format!(
-            "{answer}, but after a restart or a change of replicas acknowledged writes may be only on the others"
+            "{answer}, but because of a restart or a membership change, some acknowledged writes may \
+             exist only on the other nodes"
         )
     }
 }
