@@ -80,7 +80,7 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
         record(&state, &settings, &Drill { time_ms, problem, passed_ms, keys }).await;
         let drill = match run(&state, &settings).await {
             Ok(keys) => {
-                tracing::info!("the drill passed with {keys} keys");
+                tracing::info!("the drill has passed with {keys} keys");
                 Drill { time_ms, problem: None, passed_ms: Some(time_ms), keys }
             }
             Err(error) => {

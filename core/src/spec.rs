@@ -8,25 +8,25 @@ use crate::rebalance::Rebalance;
 use crate::source::{Source, Sources};
 use crate::topology::Topology;
 
-/// The wanted cluster. It is valid.
+/// The validated desired state of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSpec {
     /// Number of shards, 1 to 1024.
     pub shards: u16,
-    /// Replicas of each shard, 0 to 8.
+    /// Number of replicas per shard, 0 to 8.
     pub replicas_per_shard: u16,
-    /// Which replicas the master feeds, and which other replicas do.
+    /// The replication topology.
     pub topology: Topology,
     /// How many copies an acknowledged write has.
     pub acknowledge: Acknowledge,
-    /// When a silent master is replaced, and what a master does that is cut off.
+    /// When an unresponsive master is replaced, and how a partitioned master behaves.
     pub failover: Failover,
-    /// Where masters should live; `None` if that does not matter.
+    /// The preferred location for masters, if any.
     pub preferred: Option<Preferred>,
-    /// The servers that the shards follow until the user removes this field. It only matters when a shard is founded, and
-    /// at the cut-over.
+    /// The external servers that the shards replicate from until the user removes this field. Matters only at
+    /// bootstrap and at the cutover.
     pub source: Option<Sources>,
-    /// How slots move between shards.
+    /// Slot rebalancing settings.
     pub rebalance: Rebalance,
     /// Whether nodes have a volume. Without one, a restarted node has no data.
     pub durable: bool,
@@ -35,22 +35,22 @@ pub struct ClusterSpec {
     pub config: BTreeMap<String, String>,
 }
 
-/// Where masters should live.
+/// Master placement preferences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Preferred {
-    /// The place.
+    /// The preferred location.
     pub home: Home,
-    /// For how long a node at this place must have been in sync before a master elsewhere switches over to it, in
-    /// milliseconds; `None` if masters stay elsewhere.
+    /// How long a node in the preferred location must have been in sync before the master fails back to it,
+    /// in milliseconds. `None` disables failback.
     pub failback_ms: Option<u64>,
 }
 
-/// A place for masters.
+/// A preferred location for masters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Home {
     /// The nodes in this zone.
     Zone(String),
-    /// The node with this ordinal of each shard.
+    /// The node with this ordinal in each shard.
     Ordinal(u16),
 }
 
@@ -61,7 +61,7 @@ impl ClusterSpec {
         self.source.as_ref()?.of(shard)
     }
 
-    /// Nodes of each shard: the master and its replicas.
+    /// Number of nodes per shard, including the master.
     #[must_use]
     pub fn nodes_per_shard(&self) -> u16 {
         self.replicas_per_shard + 1

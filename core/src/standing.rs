@@ -1,10 +1,10 @@
-//! What a node may promise and accept, after all that it has promised and accepted before.
+//! The acceptor rules: what a node may promise and accept, given what it has promised and accepted before.
 
 use crate::control::NodeState;
 use crate::id::{Epoch, NodeId};
 use crate::shard::{Role, ShardConfig};
 
-/// The promises of a node, and its config. The node writes them to disk before it tells anybody.
+/// A node's promises and accepted configuration. The node persists them before replying.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing<'a> {
     /// The node.
@@ -28,44 +28,45 @@ pub struct Promise {
     pub renewing: bool,
 }
 
-/// Why a node refuses a config.
+/// Why a node rejects a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unaccepted {
     /// The node promised this newer epoch.
     Stale(Epoch),
-    /// The node accepted another config, under this epoch.
+    /// The node has already accepted a different configuration, with this epoch.
     Conflict(Epoch),
-    /// The node was the master before it restarted, and should go on without having been asked. It writes down this
-    /// promise, which shows everybody that it must be asked.
+    /// The configuration would keep a restarted master in place without its promise. The node persists this
+    /// higher promise to force a new election.
     Unasked(Promise),
 }
 
 impl Standing<'_> {
-    /// The epoch of its config; 0 if it has none.
+    /// The epoch of the node's configuration, or 0 if it has none.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.config.map_or(Epoch(0), |config| config.epoch)
     }
 
-    /// Its role in its config.
+    /// The node's role in its configuration.
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         self.config?.role(self.id)
     }
 
-    /// Whether it promised an epoch newer than that of its config, and its master may be replaced.
+    /// Whether the node has promised a newer epoch in which the master may be replaced.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         !self.renewing && self.config.is_some_and(|config| self.promised > config.epoch)
     }
 
-    /// Whether it is the master of a config that it had before its restart. It may have lost data.
+    /// Whether the node is master only according to a configuration from before its restart. It may have lost
+    /// data.
     #[must_use]
     pub fn is_unconfirmed_master(&self) -> bool {
         self.role() == Some(Role::Master) && !self.confirmed
     }
 
-    /// What the node does at present.
+    /// The node's current state.
     #[must_use]
     pub fn state(&self) -> NodeState {
         match self.role() {
@@ -77,28 +78,29 @@ impl Standing<'_> {
         }
     }
 
-    /// The promise that the node must write to disk to promise `epoch`; `None` if it has promised that already. `renewal`
-    /// says that the master stays.
+    /// Returns the promise to persist for `epoch`, or `None` if it has already been made. `renewal` means
+    /// that the master stays the same.
     ///
     /// # Errors
-    /// The epoch that the node promised before, if that one is newer, or if the node must not go on with its master.
+    /// The previously promised epoch, if `epoch` is stale or the renewal is for a master that has stepped
+    /// down.
     pub fn promise(&self, epoch: Epoch, renewal: bool) -> Result<Option<Promise>, Epoch> {
-        // This master has stepped down. A proposer that does not know that must not make it the master again.
+        // A master that has stepped down must not be reinstated by a proposer that is unaware of this.
         let fenced = self.is_fenced();
         let deposed = renewal && fenced && self.role() == Some(Role::Master);
         if epoch < self.promised || epoch <= self.epoch() || deposed {
             return Err(self.promised);
         }
-        // After a promise to replace the master, another node may count on this one. So it follows no master until it gets
-        // the next config.
+        // Another candidate may be relying on an earlier promise to replace the master, so a fenced node
+        // stays fenced until it receives the next configuration.
         let promise = Promise { epoch, renewing: renewal && !fenced };
         Ok((epoch > self.promised || (self.renewing && !renewal)).then_some(promise))
     }
 
-    /// The promise that a restarted node must write to disk before it answers anybody; `None` if none is needed.
+    /// The promise that a restarted node must persist before replying to anyone, if one is needed.
     ///
-    /// If the node was about to be elected, the proposer counts on data that may be lost now. The promise of a higher epoch
-    /// makes the node refuse that config, so that it must be asked again.
+    /// If the node was about to be elected, the proposer is relying on data that may now be lost. Promising a
+    /// higher epoch makes the node reject that configuration, which forces a new election.
     #[must_use]
     pub fn restart(&self, ordinal: u16) -> Option<Promise> {
         let pending = self.config.is_some_and(|config| self.promised > config.epoch);
@@ -106,17 +108,17 @@ impl Standing<'_> {
         (pending && self.promised.is_for(ordinal)).then_some(promise)
     }
 
-    /// Whether the node must write down this config; false if it has it already.
+    /// Returns true if the node must persist `config`, and false if it already has it.
     ///
     /// # Errors
-    /// If the node promised a newer epoch, accepted another config under this one, or should go on as master without having
-    /// been asked since it started.
+    /// If the node has promised a newer epoch, has accepted a different configuration for this epoch, or
+    /// would remain master after a restart without having promised the epoch.
     pub fn accept(&self, config: &ShardConfig) -> Result<bool, Unaccepted> {
         match self.config {
             _ if config.epoch < self.promised => Err(Unaccepted::Stale(self.promised)),
             Some(present) if present == config => Ok(false),
             Some(present) if present.epoch >= config.epoch => Err(Unaccepted::Conflict(present.epoch)),
-            // This config was made before the master restarted, and counts on writes that may be lost now.
+            // This configuration predates the master's restart, and relies on writes that may have been lost.
             _ if !self.confirmed
                 && self.role() == Some(Role::Master)
                 && config.master == self.id

@@ -1,4 +1,4 @@
-//! Which node of a shard feeds which.
+//! The replication topology within a shard: assigns each replica an upstream ("parent" in identifiers).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,24 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// The shape of replication within a shard.
+/// A shard's replication topology.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "PascalCase")]
 pub enum Topology {
-    /// The master feeds every replica.
+    /// Every replica replicates directly from the master.
     #[default]
     Star,
-    /// The master feeds one replica, which feeds the next one, and so on.
+    /// One replica replicates from the master, the next from that replica, and so on.
     Chain,
-    /// The master and every relay feed up to `fanout` replicas each.
+    /// The master and every relay have up to `fanout` direct replicas each.
     Tree {
-        /// How many replicas each node feeds, at least 1.
+        /// Number of direct replicas per node, at least 1.
         fanout: u16,
     },
 }
 
 impl Topology {
-    /// How many replicas a node may feed.
+    /// Maximum number of direct replicas per node.
     #[must_use]
     pub fn fanout(self) -> usize {
         match self {
@@ -34,32 +34,33 @@ impl Topology {
     }
 }
 
-/// A node to which a parent is assigned.
+/// A node that needs an upstream assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seat {
     /// The node.
     pub id: NodeId,
-    /// Whether the node can feed others.
+    /// How suitable the node is as an upstream.
     pub fitness: Fitness,
-    /// The node that feeds it now.
+    /// The current upstream.
     pub parent: Option<NodeId>,
 }
 
-/// Whether a node can feed others.
+/// How suitable a node is as an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fitness {
-    /// It is in sync, and can feed any node.
+    /// In sync. Can be the upstream of any node.
     Synced,
-    /// It is copying data. It can feed nodes that are copying data, too, and those that it feeds already.
+    /// Still syncing. Can be the upstream only of its current replicas and of other syncing nodes.
     Joining,
-    /// It is down, or about to go. It feeds no node, and does not count towards the fanout.
+    /// Down or terminating. Has no replicas and does not count towards the fanout.
     Down,
 }
 
-/// Assigns a parent to every node but the master.
+/// Assigns an upstream to every node except the master.
 ///
-/// Nodes keep their parents where the topology allows that, so that few streams break. A node in sync is never moved below
-/// one that is not. No running node is deeper than it must be; only [`Topology::Chain`] is one line.
+/// Nodes keep their upstream where the topology allows, to interrupt as few streams as possible. An in-sync
+/// node is never moved below one that is not. No running node is placed deeper than necessary, so only
+/// [`Topology::Chain`] forms a single line.
 #[must_use]
 pub fn assign_parents(topology: Topology, master: NodeId, seats: &[Seat]) -> BTreeMap<NodeId, NodeId> {
     let up = seats.iter().filter(|seat| seat.id != master && seat.fitness != Fitness::Down);
@@ -94,7 +95,7 @@ fn with_relays_above<'a>(all: &'a [Seat], seats: impl Iterator<Item = &'a Seat>)
     found
 }
 
-/// How many levels `nodes` replicas need at least.
+/// The minimum tree depth for `nodes` replicas.
 fn levels(nodes: usize, fanout: usize) -> usize {
     let (mut levels, mut width, mut room) = (0, 1_usize, 0_usize);
     while room < nodes {
@@ -139,8 +140,8 @@ impl Tree {
         }
     }
 
-    /// Places all of `seats`. Nodes that may keep their parents come first. Then the others follow one by one, each with
-    /// the nodes that may stay below it.
+    /// Places all `seats`. Nodes that can keep their upstream go first. The others follow one at a time, each
+    /// with as much of its subtree as fits.
     fn place(&mut self, seats: &[Seat]) {
         let mut waiting: Vec<Seat> = seats.to_vec();
         let mut parents: VecDeque<NodeId> = self.placed.iter().map(|placed| placed.id).collect();
@@ -198,7 +199,7 @@ mod tests {
         seats.iter().enumerate().map(seat).collect()
     }
 
-    /// Parents of the nodes 1, 2, 3 ... below master 0.
+    /// Returns the upstreams assigned to nodes 1, 2, 3 and so on, with node 0 as master.
     fn parents(topology: Topology, input: &[(Fitness, Option<usize>)]) -> Vec<usize> {
         let parents = assign_parents(topology, id(0), &seats(input));
         (1..input.len()).map(|n| (0..input.len()).find(|&p| id(p) == parents[&id(n)]).unwrap()).collect()

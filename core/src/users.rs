@@ -1,9 +1,9 @@
-//! The users of a cluster: the table of them that each node keeps, how two tables are merged, and how the users of a spec
-//! get into a table.
+//! A cluster's ACL users: the table that each node keeps, how two tables are merged, and how the spec's users
+//! are applied.
 //!
-//! Whoever changes a user gives it a stamp above the one before. Where two tables meet, the newer stamp counts for each
-//! user, so all nodes reach the same users in whatever order they hear of changes. A table has the hashes of passwords, not
-//! the passwords.
+//! Every change gives a user a higher timestamp. Tables are merged per user with last-writer-wins, so all
+//! nodes converge regardless of the order in which they receive changes. Tables contain only password hashes,
+//! never passwords.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,41 +13,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::digest;
 
-/// The user of clients that name none. It cannot be deleted.
+/// The user for clients that do not specify one. It cannot be deleted.
 pub const DEFAULT: &str = "default";
 
-/// The most users that clients can make.
+/// Maximum number of users that clients can create.
 pub const MOST_USERS: usize = 10_000;
 
-/// The most bytes that the names and rules of all users can have together.
+/// Maximum total size of all user names and rules, in bytes.
 pub const MOST_BYTES: usize = 4 << 20;
 
-/// The most replaced passwords of a user that stay valid for a while.
+/// Maximum number of old passwords per user that remain valid during the grace period.
 const MOST_REPLACED: usize = 64;
 
-/// The most deleted users that are remembered.
+/// Maximum number of tombstones for deleted users.
 const MOST_DELETED: usize = 10_000;
 
-/// For how long a deleted user is remembered, in milliseconds: a week.
+/// How long a deleted user's tombstone is kept, in milliseconds (one week).
 const REMEMBERED_MS: u64 = 7 * DAY_MS;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// All users of a cluster, also those that were deleted a while ago.
+/// All users of a cluster, including tombstones for recently deleted ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Table {
     /// The users by name.
     users: BTreeMap<String, User>,
-    /// Users that were deleted up to this stamp are no longer in the table.
+    /// Tombstones up to this timestamp have been purged.
     #[serde(skip_serializing_if = "is_zero")]
     forgotten: u64,
     #[serde(skip)]
     size: Size,
 }
 
-/// How many users exist, and the bytes of their names and rules; `None` if they are to be counted. It does not tell tables
-/// apart.
+/// Cached user count and total size of names and rules, or `None` if it must be recomputed. Ignored when
+/// comparing tables.
 #[derive(Clone, Copy, Debug, Default, Eq)]
 struct Size(Option<(usize, usize)>);
 
@@ -61,31 +61,33 @@ const fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// A user, or what is left of one that was deleted.
+/// A user, or the tombstone of a deleted user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct User {
-    /// When the user was last changed, in milliseconds since 1970, but always above the stamp before.
+    /// Unix time of the last change in milliseconds, adjusted to be greater than the previous timestamp.
     pub stamp: u64,
     /// Its rules, as they follow the name in an `aclfile`; `None` if the user was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<String>,
-    /// What the spec gives to the user; `None` if others made it. It stays when somebody else changes the rules.
+    /// The user's definition from the spec, or `None` if a client created it. Kept even if a client changes
+    /// the rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given: Option<Given>,
 }
 
-/// What the spec gives to a user.
+/// A user's definition from the spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Given {
     /// The rules without passwords.
     pub rules: String,
-    /// The SHA-256 of each password in hex digits. For a password that was replaced, since when, in milliseconds since 1970.
+    /// The hex-encoded SHA-256 of each password. Old passwords map to the Unix time in milliseconds at which
+    /// they were replaced.
     pub passwords: BTreeMap<String, Option<u64>>,
 }
 
-/// A user that the spec wants.
+/// A user as defined in the spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// Its name.
@@ -96,23 +98,26 @@ pub struct Wanted {
     pub passwords: Option<Vec<String>>,
 }
 
-/// Why a client cannot make or change a user.
+/// Why a client cannot create or change a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     /// There are too many users.
-    #[error("there are {MOST_USERS} users, and a cluster can have no more: delete some with ACL DELUSER")]
+    #[error("the cluster has reached its limit of {MOST_USERS} users: delete some with ACL DELUSER")]
     Users,
     /// The rules are too long.
     #[error("the rules of all users together would be longer than {} MB: shorten some", MOST_BYTES >> 20)]
     Rules,
-    /// Only the operator forgets deleted users.
-    #[error("too many users were deleted since the operator last saw this node: try again when it runs")]
+    /// There are too many tombstones. Only the operator purges them.
+    #[error(
+        "too many users were deleted since the operator last saw this node: try again when the operator \
+         is running"
+    )]
     Deleted,
 }
 
 impl User {
-    /// Whether this state of a user counts, and not the other one. If both have the same stamp, all nodes choose the same
-    /// one, and a deletion before anything else.
+    /// Whether this version of a user wins over `other`. Timestamp ties are broken deterministically, in
+    /// favour of a deletion.
     fn outdoes(&self, other: &Self) -> bool {
         let rank = |user: &Self| (user.stamp, user.rules.is_none());
         let is_greater = || (&self.rules, &self.given) > (&other.rules, &other.given);
@@ -128,7 +133,8 @@ impl Given {
         words.chain(passwords).collect::<Vec<_>>().join(" ")
     }
 
-    /// These passwords instead of the present ones. Each replaced one stays until `grace_ms` after it was replaced.
+    /// Returns the passwords after rotating to `valid`. Each old password remains valid for `grace_ms` after
+    /// it was replaced.
     fn rotated(&self, valid: &[String], grace_ms: u64, now_ms: u64) -> BTreeMap<String, Option<u64>> {
         if valid.is_empty() {
             return BTreeMap::new();
@@ -161,7 +167,8 @@ impl Table {
         self.users.get(name)?.rules.as_deref()
     }
 
-    /// Tells tables apart. It is empty for an empty table, and the same in all releases.
+    /// A digest for detecting differences between tables. Empty for an empty table, and stable across
+    /// releases.
     #[must_use]
     pub fn digest(&self) -> String {
         if *self == Self::default() {
@@ -176,10 +183,10 @@ impl Table {
         digest(text.as_bytes())
     }
 
-    /// Takes over what is newer in another table.
+    /// Merges the newer entries of `other` into this table.
     ///
-    /// A table that was away for long, such as that of an old volume, may have users that were deleted and forgotten
-    /// meanwhile. They do not return.
+    /// A long-outdated table, such as one from an old volume, may contain deleted users whose tombstones have
+    /// since been purged. These users are not resurrected.
     pub fn merge(&mut self, mut other: Self) {
         self.size = Size(None);
         self.drop_forgotten(&other);
@@ -194,17 +201,17 @@ impl Table {
         }
     }
 
-    /// Removes what another table has forgotten, and this one has not.
+    /// Removes users that `other` has already purged.
     fn drop_forgotten(&mut self, other: &Self) {
         if self.forgotten < other.forgotten {
             self.users.retain(|name, user| user.stamp > other.forgotten || other.users.contains_key(name));
         }
     }
 
-    /// Notes what a client made of a user; `None` for deleted.
+    /// Records a client's change to a user. `rules` is `None` for a deletion.
     ///
     /// # Errors
-    /// If there are too many users, or their rules are too long. Then nothing changes.
+    /// If there would be too many users, or their rules would be too long. The table is left unchanged.
     pub fn change(&mut self, name: &str, rules: Option<String>, now_ms: u64) -> Result<(), Full> {
         if let Some(rules) = &rules {
             if self.users.len() >= MOST_USERS + 2 * MOST_DELETED && !self.users.contains_key(name) {
@@ -225,8 +232,9 @@ impl Table {
         Ok(())
     }
 
-    /// Makes the users of the spec what they should be, whatever others made of them, and deletes those that the spec no
-    /// longer has. Replaced passwords stay valid for `grace_ms`. Users of others stay as they are.
+    /// Applies the spec's users, overriding any client changes to them, and deletes users that were removed
+    /// from the spec. Replaced passwords remain valid for `grace_ms`. Users created by clients are left
+    /// alone.
     pub fn give(&mut self, wanted: &[Wanted], grace_ms: u64, now_ms: u64) {
         let named: BTreeSet<_> = wanted.iter().map(|wanted| wanted.name.as_str()).collect();
         let gone = |(name, user): &(&String, &User)| user.given.is_some() && !named.contains(name.as_str());
@@ -249,7 +257,7 @@ impl Table {
         }
     }
 
-    /// The users of the spec whose rules are not those that the spec gave them in the table `before`.
+    /// The spec-defined users whose rules in the spec have changed since the table `before`.
     #[must_use]
     pub fn given_since(&self, before: &Self) -> Self {
         let rules = |user: &User| user.given.as_ref().map(|given| given.rules.clone());
@@ -260,13 +268,14 @@ impl Table {
         Self { users: users.collect(), ..Self::default() }
     }
 
-    /// The users that clients have made or deleted. Another site takes these over; its own spec gives it the others.
+    /// The users created or deleted by clients. Only these are replicated to other sites, which get the rest
+    /// from their own spec.
     #[must_use]
     pub fn of_clients(&self) -> Self {
         self.beside_spec_of(self)
     }
 
-    /// The users other than `default` and those that the spec gives in the table `own`.
+    /// All users except `default` and those that are spec-defined in the table `own`.
     #[must_use]
     pub fn beside_spec_of(&self, own: &Self) -> Self {
         let is_free =
@@ -275,14 +284,14 @@ impl Table {
         Self { users: users.map(|(name, user)| (name.clone(), user.clone())).collect(), ..Self::default() }
     }
 
-    /// A table with only this user, also if it was deleted.
+    /// A table with only this user or its tombstone.
     #[must_use]
     pub fn only(&self, name: &str) -> Self {
         let user = self.users.get(name).map(|user| (name.to_owned(), user.clone()));
         Self { users: user.into_iter().collect(), ..Self::default() }
     }
 
-    /// The users that are not as they were in the table `before`, with their rules; `None` for those that were deleted.
+    /// The users that have changed since the table `before`, with their new rules (`None` if deleted).
     #[must_use]
     pub fn changes(&self, before: &Self) -> Vec<(String, Option<String>)> {
         let names: BTreeSet<_> = self.users.keys().chain(before.users.keys()).collect();
@@ -290,7 +299,7 @@ impl Table {
         changed.map(|name| (name.clone(), self.rules_of(name).map(str::to_owned))).collect()
     }
 
-    /// When the next replaced password ends, in milliseconds since 1970.
+    /// When the next replaced password expires, as Unix time in milliseconds.
     #[must_use]
     pub fn next_end(&self, grace_ms: u64) -> Option<u64> {
         let given = self.users.values().filter_map(|user| user.given.as_ref());
@@ -298,8 +307,8 @@ impl Table {
         replaced.min().map(|since| since.saturating_add(grace_ms))
     }
 
-    /// Forgets users that were deleted long ago, or are too many. It forgets many at a time, since every node then needs the
-    /// table again.
+    /// Purges tombstones that are too old or too many. Purges in batches, because the table must then be
+    /// resent to every node.
     pub fn forget(&mut self, now_ms: u64) {
         let deleted = self.users.values().filter(|user| user.rules.is_none() && user.given.is_none());
         let mut deleted: Vec<_> = deleted.map(|user| user.stamp).collect();
@@ -314,7 +323,7 @@ impl Table {
         }
     }
 
-    /// How many other users exist, and the bytes of their names and rules.
+    /// The number of users other than `name`, and the total size of their names and rules.
     fn size_without(&mut self, name: &str) -> (usize, usize) {
         let add = |(users, bytes), (name, rules): (&str, &str)| (users + 1, bytes + name.len() + rules.len());
         let (users, bytes) = self.size.0.unwrap_or_else(|| self.rules().fold((0, 0), add));

@@ -1,4 +1,5 @@
-//! The bytes of atoms, updates and copies, in streams, in files and between sites. Numbers are LEB128, and a list begins with its length.
+//! Binary encoding of atoms, updates and slot copies, used in streams, in files and between sites. Integers
+//! use LEB128, and lists are length-prefixed.
 
 use std::borrow::Cow;
 
@@ -10,15 +11,16 @@ use crate::{
     Register, Reset, Route, SlotCopy, Span, Tombstone, Update, string,
 };
 
-/// No clock reaches this hybrid time. A later one would leave a clock no room to go on.
+/// Upper bound on decoded hybrid timestamps. No real clock reaches it, and a larger value could leave a clock
+/// no room to advance.
 const LATEST: u64 = u64::MAX / 2;
 
-/// Bytes are not what they should be.
+/// The input cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the data of an active-active site is malformed")]
 pub struct Malformed;
 
-/// The bytes that are yet to be read.
+/// A cursor over the remaining input.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a>(pub &'a [u8]);
 
@@ -26,7 +28,7 @@ impl<'a> Reader<'a> {
     /// Reads the next value.
     ///
     /// # Errors
-    /// If the bytes are no such value.
+    /// If the input is malformed.
     #[inline]
     pub fn read<T: Wire<'a>>(&mut self) -> Result<T, Malformed> {
         T::read(self)
@@ -44,28 +46,28 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A value that can be written as bytes.
+/// A type with a binary encoding.
 pub trait Wire<'a>: Sized {
-    /// Appends its bytes.
+    /// Appends the encoded value to `out`.
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Reads it.
+    /// Reads one value.
     ///
     /// # Errors
-    /// If the bytes are no such value.
+    /// If the input is malformed.
     fn read(from: &mut Reader<'a>) -> Result<Self, Malformed>;
 
-    /// Its bytes.
+    /// Returns the encoded value.
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.write(&mut out);
         out
     }
 
-    /// Reads it from all of these bytes.
+    /// Decodes a value that spans all of `bytes`.
     ///
     /// # Errors
-    /// If they are no such value, or more.
+    /// If the input is malformed or has trailing bytes.
     fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut from = Reader(bytes);
         from.read().ok().filter(|_| from.0.is_empty()).ok_or(Malformed)
@@ -103,7 +105,7 @@ macro_rules! numbers {
 
 numbers! { usize u64 u128 }
 
-/// The only numbers of this size are slots.
+/// Slots are the only `u16` values in the format.
 impl Wire<'_> for Slot {
     #[inline]
     fn write(&self, out: &mut Vec<u8>) {
@@ -259,7 +261,7 @@ impl Wire<'_> for Kind {
 impl Wire<'_> for Amount {
     fn write(&self, out: &mut Vec<u8>) {
         ((self.integer << 1) ^ (self.integer >> 127)).cast_unsigned().write(out);
-        // The bits of 0, and of other round numbers, are short this way round.
+        // Swapping the bytes gives 0 and other round numbers a short encoding.
         self.float.to_bits().swap_bytes().write(out);
     }
 
@@ -328,7 +330,7 @@ const EVICTION: u8 = b'e';
 const CAUGHT_UP: u8 = b'u';
 
 impl Delta<'_> {
-    /// Appends the bytes of the [`Update`] with this delta.
+    /// Encodes this delta as an [`Update`] and appends it to `out`.
     #[inline]
     pub fn write_update(&self, out: &mut Vec<u8>) {
         out.push(DELTA);
@@ -388,7 +390,8 @@ impl Update<'_> {
         Reader(bytes.get(1..)?).read().ok()
     }
 
-    /// Where a link sends an encoded update; `None` if it concerns no other site. Only its beginning is read.
+    /// Reads the routing information from the start of an encoded update. Returns `None` if the update is
+    /// local to its site.
     #[must_use]
     pub fn route(bytes: &[u8]) -> Option<Route> {
         let mut from = Reader(bytes);

@@ -1,4 +1,4 @@
-//! The state of a slot, for a site that is behind.
+//! Slot state transfer for a site that has fallen behind.
 
 use kv_core::slot::Slot;
 
@@ -9,7 +9,7 @@ use crate::{Absent, Atom, Context, Dot, Place};
 pub struct SlotCopy<'a> {
     /// The slot.
     pub slot: Slot,
-    /// The context of the receiver, when it asked.
+    /// The receiver's context at the time of the request.
     pub base: Context,
     /// The context of the sender.
     pub context: Context,
@@ -21,7 +21,7 @@ pub struct SlotCopy<'a> {
     pub missing: Vec<Missing<'a>>,
 }
 
-/// An atom, and where it is.
+/// An atom and its location.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Missing<'a> {
     /// The database.
@@ -34,9 +34,11 @@ pub struct Missing<'a> {
     pub atom: Atom<'a>,
 }
 
-/// A merge removes what [`Merge`](crate::Merge) says, adds what [`SlotCopy::adds`] says, and joins the contexts, all in one step.
+/// A merge atomically removes the atoms selected by [`Merge`](crate::Merge), adds those from
+/// [`SlotCopy::adds`], and joins the contexts.
 impl<'a> SlotCopy<'a> {
-    /// Whether a slot with this context can merge the copy. It cannot if it has lost writes since it asked.
+    /// Whether a slot with the context `own` can merge the copy. False if the slot has lost writes since
+    /// requesting it.
     #[must_use]
     pub fn fits(&self, own: &Context) -> bool {
         own.covers_all(&self.base)

@@ -1,4 +1,4 @@
-//! What a write does to the atoms of a key, and when another site may apply that.
+//! Deltas: how a write changes a key's atoms, and when another site may apply it.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use crate::{Absent, Atom, Context, Dot, Origin};
 /// The part of a key that a place belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// A string, or a value of a type that does not merge.
+    /// A string, or a value of a non-mergeable type.
     Whole,
     /// The fields of a hash.
     Hash,
@@ -18,17 +18,18 @@ pub enum Kind {
     Set,
     /// The members of a sorted set.
     SortedSet,
-    /// The time to live.
+    /// The key's TTL.
     Expiry,
 }
 
 impl Kind {
-    /// The kinds of values. A key shows the first of them that has a [live](crate::Register::is_live) register. The others are hidden,
-    /// and the next write to the key removes them.
+    /// The value kinds in order of precedence. Clients see the first one with a
+    /// [live](crate::Register::is_live) register. The others are hidden, and the next write to the key
+    /// removes them.
     pub const VALUES: [Self; 4] = [Self::Whole, Self::Hash, Self::Set, Self::SortedSet];
 }
 
-/// Where in a key a register is.
+/// The location of a register within a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place<'a> {
     /// The part of the key.
@@ -40,7 +41,7 @@ pub struct Place<'a> {
 impl<'a> Place<'a> {
     /// The whole value.
     pub const WHOLE: Self = Self { kind: Kind::Whole, name: Cow::Borrowed(&[]) };
-    /// The time to live.
+    /// The key's TTL.
     pub const EXPIRY: Self = Self { kind: Kind::Expiry, name: Cow::Borrowed(&[]) };
 
     /// A field or member.
@@ -50,28 +51,30 @@ impl<'a> Place<'a> {
     }
 }
 
-/// A change of one register.
+/// A change to one register.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change<'a> {
     /// The register.
     pub place: Place<'a>,
-    /// The atoms that go.
+    /// The atoms to remove.
     pub removes: SmallVec<[Dot; 1]>,
-    /// The atoms that come.
+    /// The atoms to add.
     pub adds: SmallVec<[Atom<'a>; 1]>,
 }
 
-/// The removal of all atoms of a key that the writer saw. Records of removals stay, and each counter needs a [`Change`] besides.
+/// Removes all of a key's atoms that the writer had seen. Counter resets are kept, and each counter needs a
+/// separate [`Change`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clear {
-    /// Any context that has those atoms, and that the writer's context covers.
+    /// Any context that covers those atoms and is covered by the writer's context.
     pub seen: Context,
-    /// A kind whose atoms stay, with the time to live and the whole value: `seen` may cover one that the writer has only evicted.
+    /// A kind whose atoms are kept. The TTL and the whole value are then kept too, because `seen` may cover
+    /// one that the writer has merely evicted.
     pub spared: Option<Kind>,
 }
 
 impl Clear {
-    /// Whether it removes this atom of this kind.
+    /// Whether `atom`, stored under `kind`, is removed.
     #[must_use]
     pub fn removes(&self, kind: Kind, atom: &Atom<'_>) -> bool {
         let is_spared = self.spared.is_some_and(|spared| [spared, Kind::Whole, Kind::Expiry].contains(&kind));
@@ -79,57 +82,60 @@ impl Clear {
     }
 }
 
-/// Commands that make the new whole value of a key from an earlier one. The new atom comes without its bytes.
+/// Commands that derive a key's new whole value from an earlier one. The new atom is sent without its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit<'a> {
-    /// The earlier value. A site that does not show it is behind.
+    /// The value that the commands apply to. A site where this is not the visible value is behind.
     pub base: Dot,
-    /// The words of each command.
+    /// The arguments of each command.
     pub commands: Vec<Vec<Cow<'a, [u8]>>>,
 }
 
-/// The dots that a write adds to the context of its slot. It has one at least, also if it only removes.
-/// [`Context::span`] makes it.
+/// The dots that a write adds to its slot's context. There is at least one, even for a pure removal. Created
+/// by [`Context::span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The time of the origin's previous dot in the slot; 0 if there is none.
     pub after: u64,
     /// The last dot of the write.
     pub last: Dot,
-    /// What the origin has seen of other origins in the slot since its previous dot.
+    /// Causal dependencies: the dots from other origins that the writer has seen in the slot since its
+    /// previous dot.
     pub needs: Context,
 }
 
-/// A change of one key: first the `clear`, then the `changes` in order.
+/// A change to one key. `clear` is applied first, then `changes` in order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Delta<'a> {
     /// The slot of the key.
     pub slot: Slot,
-    /// `None` if this is no write, but part of a merge or of the move of a slot. It then concerns no other site.
+    /// `None` if the delta is part of a merge or slot migration rather than a write. Such deltas are not sent
+    /// to other sites.
     pub span: Option<Span>,
     /// The database of the key.
     pub db: usize,
-    /// What goes from all places.
+    /// Atoms to remove across all registers.
     pub clear: Option<Clear>,
-    /// What changes at single places.
+    /// Changes to individual registers.
     pub changes: SmallVec<[Change<'a>; 1]>,
-    /// How the value that is added at [`Place::WHOLE`] is made.
+    /// How to compute the value added at [`Place::WHOLE`].
     pub edit: Option<Edit<'a>>,
 }
 
-/// What a site does with a write that reaches it.
+/// How a site handles an incoming write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It applies the write, and adds [`Span::last`] to the context.
+    /// Apply the write and add [`Span::last`] to the context.
     Apply,
-    /// It has the write already.
+    /// The write has already been applied.
     Known,
-    /// It lacks something that came before, and must merge a copy of the slot.
+    /// An earlier write is missing, so the site must merge a copy of the slot.
     Behind,
 }
 
 impl Delta<'_> {
-    /// What to do with this write in a slot with this context. An [`Edit`] has a further condition.
+    /// Decides how a slot with this context handles the write. An [`Edit`] additionally requires its base
+    /// value.
     #[must_use]
     pub fn admit(&self, context: &Context) -> Admission {
         let Some(span) = self.span.as_ref().filter(|span| !context.covers(span.last)) else {
@@ -140,33 +146,37 @@ impl Delta<'_> {
     }
 }
 
-/// The second argument of the command `CRDT key update`, which is how the stream of an active-active shard has all changes of data.
+/// The second argument of `CRDT key update`, the command that carries all data changes in an active-active
+/// shard's stream.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(
     clippy::large_enum_variant,
-    reason = "nearly all are deltas, and a box would cost each an allocation"
+    reason = "nearly all updates are deltas, and boxing would add an allocation to each"
 )]
 pub enum Update<'a> {
-    /// The key changes.
+    /// Changes the key.
     Delta(Delta<'a>),
-    /// The slot has this context now, after a merge or a move. A site whose context does not cover it is behind. The key is empty.
+    /// Sets the slot's context after a merge or migration. A site whose context does not cover it is behind.
+    /// The key is empty.
     Context(Slot, Context),
-    /// The slot knows this now, after a move. It concerns no other site. The key is empty.
+    /// Sets the slot's eviction metadata after a migration. Not sent to other sites. The key is empty.
     Absent(Slot, Absent),
-    /// The slot knows this [besides](Absent::extend), after a merge. It concerns no other site. The key is empty.
+    /// [Extends](Absent::extend) the slot's eviction metadata after a merge. Not sent to other sites. The key
+    /// is empty.
     MoreAbsent(Slot, Absent),
-    /// The key is evicted from this database; the context has its atoms. Records of removals stay. It concerns no other site.
+    /// Evicts the key from the given database; the context covers its atoms. Counter resets are kept. Not
+    /// sent to other sites.
     Eviction(Slot, usize, Context),
-    /// Whether the slots from the first to the second are *caught up*: they have had the writes of all sites at some time. It concerns no
-    /// other site. The key is empty.
+    /// Sets whether a range of slots is *caught up*, meaning that it has had all sites' writes at some point.
+    /// Not sent to other sites. The key is empty.
     CaughtUp(Slot, Slot, bool),
 }
 
-/// Where a link sends an update.
+/// The information that the cross-site replicator needs to route an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The slot.
     pub slot: Slot,
-    /// Who wrote it, if it is a write.
+    /// The writer, if the update is a write.
     pub origin: Option<Origin>,
 }

@@ -1,22 +1,23 @@
-//! The names of writes, and sets of them.
+//! Dots (unique write identifiers) and causal contexts (sets of dots).
 
 use smallvec::SmallVec;
 
 use crate::Span;
 
-/// Who writes: one master, for as long as it leads. It draws the number at random. A successor may lack its last writes, and so must not
-/// go on under its name. Nor may the master itself, if a slot comes back to it that may have lost its writes elsewhere.
+/// A random writer ID that a master uses for one term. A successor may be missing the master's last writes,
+/// so it must pick a new ID. So must the master itself if it gets back a slot that may have lost its writes
+/// on another shard.
 pub type Origin = u32;
 
-/// A hybrid time is the Unix milliseconds, followed by a counter of this many bits.
+/// A hybrid timestamp is the Unix time in milliseconds followed by a counter with this many bits.
 const COUNTER_BITS: u32 = 16;
 
-/// The name of one atom. Of two dots the greater one wins.
+/// The unique ID of an atom. In a conflict, the greater dot wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The hybrid time, which is never 0.
     pub time: u64,
-    /// Who wrote it.
+    /// The writer.
     pub origin: Origin,
 }
 
@@ -24,13 +25,13 @@ impl Dot {
     /// The length of [`Dot::to_bytes`].
     pub const BYTES: usize = 12;
 
-    /// Its time in Unix milliseconds. That is no earlier than the clock of its origin was.
+    /// The dot's Unix time in milliseconds. Never earlier than the writer's wall clock at the time.
     #[must_use]
     pub const fn unix_ms(self) -> u64 {
         self.time >> COUNTER_BITS
     }
 
-    /// The form in which it is stored.
+    /// Encodes the dot for storage.
     #[inline]
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
@@ -46,21 +47,21 @@ impl Dot {
     }
 }
 
-/// A hybrid logical clock. Its dots are later than all that it has seen, however wrong the wall clock is.
+/// A hybrid logical clock. New dots are later than every dot observed so far, regardless of wall clock skew.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clock {
     last: u64,
 }
 
 impl Clock {
-    /// A new dot, at this time of the wall clock.
+    /// Returns a new dot, given the current wall clock time.
     #[inline]
     pub fn next(&mut self, origin: Origin, unix_ms: u64) -> Dot {
         self.last = self.last.saturating_add(1).max(unix_ms << COUNTER_BITS);
         Dot { time: self.last, origin }
     }
 
-    /// Takes note of a hybrid time. It must be called for all that enters a context.
+    /// Advances the clock to at least `time`. Must be called for every dot added to a context.
     #[inline]
     pub fn observe(&mut self, time: u64) {
         self.last = self.last.max(time);
@@ -71,7 +72,7 @@ impl Clock {
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     last: SmallVec<[Dot; 2]>,
-    /// No dot that was added since the last [own one](Context::add_own) is earlier than this.
+    /// Lower bound on the time of all dots added since the last [local write](Context::add_own).
     new_from: u64,
 }
 
@@ -84,7 +85,7 @@ impl PartialEq for Context {
 impl Eq for Context {}
 
 impl Context {
-    /// The time up to which it has the dots of an origin; 0 if it has none.
+    /// The time of the latest dot from `origin`, or 0 if there is none.
     #[inline]
     #[must_use]
     pub fn time_of(&self, origin: Origin) -> u64 {
@@ -96,14 +97,14 @@ impl Context {
         self.last.binary_search_by_key(&origin, |dot| dot.origin)
     }
 
-    /// Whether it has this dot.
+    /// Whether the context contains `dot`.
     #[inline]
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         dot.time <= self.time_of(dot.origin)
     }
 
-    /// Whether it has all dots of another context.
+    /// Whether the context contains all dots of `other`.
     #[must_use]
     pub fn covers_all(&self, other: &Self) -> bool {
         other.last.iter().all(|dot| self.covers(*dot))
@@ -125,19 +126,21 @@ impl Context {
         self.new_from = self.new_from.min(dot.time);
     }
 
-    /// Adds the last dot of an own write. The next [`Context::span`] leaves out what that write has named.
+    /// Adds the last dot of a local write. The next [`Context::span`] omits the dependencies that this write
+    /// already listed.
     #[inline]
     pub fn add_own(&mut self, last: Dot) {
         self.add(last);
         self.new_from = u64::MAX;
     }
 
-    /// What another site must have to apply the own write that ends with this dot, which is yet to be added.
+    /// Returns what another site needs before it can apply the local write ending with `last`. Call this
+    /// before adding the dot.
     #[inline(always)]
     #[must_use]
     pub fn span(&self, last: Dot) -> Span {
         let after = self.time_of(last.origin);
-        // The origin's previous write has named the rest.
+        // The origin's previous write already listed the older dependencies.
         let from = if after == 0 { 0 } else { self.new_from };
         let mut span = Span { after, last, needs: Self::default() };
         for dot in self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from) {
@@ -158,13 +161,13 @@ impl Context {
         &self.last
     }
 
-    /// The latest time of all; 0 if it is empty.
+    /// The latest time across all origins, or 0 if the context is empty.
     #[must_use]
     pub fn latest(&self) -> u64 {
         self.last.iter().map(|dot| dot.time).max().unwrap_or(0)
     }
 
-    /// Whether it has no dot.
+    /// Whether the context has no dots.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {

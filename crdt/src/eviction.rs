@@ -1,30 +1,34 @@
-//! Eviction, which takes atoms from one site and from no other.
+//! Eviction, which drops atoms at one site without removing them at the others.
 //!
-//! An evicted atom is missing though the context has its dot, just like a removed one. A lasting record of each would fill the memory that
-//! eviction is to free. So a slot keeps a context of them, and two rules follow:
+//! An evicted atom looks like a removed one: it is missing although the context contains its dot. Recording
+//! each one permanently would use up the memory that eviction is meant to free, so a slot summarizes them in
+//! a context instead. This leads to two rules:
 //!
-//! - A write that replaces, removes or creates a key [clears](crate::Clear) that context, since the key may have been evicted.
-//! - A [`Merge`] keeps what the sender may have evicted, unless the receiver has missed a later write of that key. The sender has the value
-//!   of each such write, or a [`Tombstone`]. If it has forgotten one that the receiver has missed, that write may have been of any key. The
-//!   receiver then evicts what the sender has evicted: a cache may lose a key, but must not keep a dead one.
+//! - A write that replaces, removes or creates a key [clears](crate::Clear) that context, since the key may
+//!   have been evicted.
+//! - A [`Merge`] keeps atoms that the sender may have evicted, unless the receiver has missed a later write
+//!   to that key. For each such write, the sender has either the value or a [`Tombstone`]. If the sender has
+//!   purged a tombstone that the receiver missed, that write could have been to any key. The receiver then
+//!   evicts whatever the sender has evicted, because a cache may lose a key but must not keep a deleted one.
 
 use std::collections::BTreeMap;
 
 use crate::{Amount, Atom, Change, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
-/// What a slot knows about the atoms that it lacks.
+/// A slot's metadata about evicted and removed atoms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Absent {
-    /// Has the dots of all evicted atoms, and of those that a merge did not bring because they were evicted.
+    /// Covers the dots of all evicted atoms, including those missing from a merge because the sender had
+    /// evicted them.
     pub evicted: Context,
-    /// Has the dots of all tombstones that were forgotten.
+    /// Covers the dots of all purged tombstones.
     pub forgotten: Context,
-    /// The others, in no order.
+    /// The remaining tombstones, unordered.
     pub tombstones: Vec<Tombstone>,
 }
 
-/// The dot of a [removal](Delta::is_removal) or of an evicted atom, and a hash of its key. It takes 16 bytes; with a [`Dot`] in it, it
-/// would take 24.
+/// The dot of a [removal](Delta::is_removal) or an evicted atom, and a hash of its key. The fields are
+/// flattened to fit in 16 bytes; embedding a [`Dot`] would take 24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tombstone {
     time: u64,
@@ -37,20 +41,20 @@ impl Tombstone {
         Self { time, origin, key }
     }
 
-    /// The write that it stands for.
+    /// The dot of the write that the tombstone represents.
     #[must_use]
     pub const fn dot(self) -> Dot {
         Dot { time: self.time, origin: self.origin }
     }
 }
 
-/// FNV-1a, which is the same at all sites. Keys with one hash only share their doubt.
+/// FNV-1a, which gives the same result at all sites. A collision can at worst cause an unnecessary eviction.
 fn hash_of(db: usize, key: &[u8]) -> u32 {
     key.iter().fold(0x811c_9dc5 ^ db as u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
 
 impl Absent {
-    /// Adds what a [`Merge`] has learnt.
+    /// Adds the metadata returned by a [`Merge`].
     pub fn extend(&mut self, more: &Self) {
         self.evicted.join(&more.evicted);
         self.forgotten.join(&more.forgotten);
@@ -58,26 +62,27 @@ impl Absent {
         self.tombstones.extend(&more.tombstones);
     }
 
-    /// Grows by an eighth: doubling would waste as much as the tombstones may take.
+    /// Grows the capacity by an eighth, since doubling could waste as much memory as the whole tombstone
+    /// budget.
     fn reserve(&mut self, more: usize) {
         if self.tombstones.capacity() - self.tombstones.len() < more {
             self.tombstones.reserve_exact(more + self.tombstones.len() / 8);
         }
     }
 
-    /// Takes note of a write of this key that has left no value here.
+    /// Records a write to `key` that left no value at this site.
     pub fn add_tombstone(&mut self, dot: Dot, db: usize, key: &[u8]) {
         self.reserve(1);
         self.tombstones.push(Tombstone::new(dot, hash_of(db, key)));
     }
 
-    /// Takes note that these atoms of a key are evicted.
+    /// Records that these atoms of `key` were evicted.
     pub fn add_eviction(&mut self, atoms: &Context, db: usize, key: &[u8]) {
         self.evicted.join(atoms);
         atoms.last_dots().iter().for_each(|dot| self.add_tombstone(*dot, db, key));
     }
 
-    /// Forgets the old tombstones. Any node may do so at any time.
+    /// Purges old tombstones. This is safe on any node at any time.
     pub fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
         for tombstone in self.tombstones.extract_if(.., |it| is_old(it.dot())) {
             self.forgotten.add(tombstone.dot());
@@ -85,7 +90,8 @@ impl Absent {
         self.tombstones.shrink_to(self.tombstones.len() + self.tombstones.len() / 8);
     }
 
-    /// What a slot with this context needs of it. Of the writes that it has seen, that slot has its own values or tombstones.
+    /// The subset needed by a slot with the context `seen`. That slot has its own values or tombstones for
+    /// the writes that it has seen.
     #[must_use]
     pub fn since(&self, seen: &Context) -> Self {
         Self {
@@ -103,8 +109,9 @@ pub fn is_evictable(string: &[u8]) -> bool {
 }
 
 impl Register<'_> {
-    /// Whether a key without elements may be evicted, if this is its whole value. Of other keys than strings a later write would bring
-    /// back a part, which clients would take for the whole.
+    /// Whether a key that has this register as its whole value and no elements may be evicted. Only strings
+    /// qualify: for other types, a later write would recreate part of the value, which clients would mistake
+    /// for all of it.
     #[must_use]
     pub fn is_evictable(&self) -> bool {
         !self.has_counts() && self.values().all(|atom| !atom.is_dump() && is_evictable(atom.bytes()))
@@ -112,7 +119,7 @@ impl Register<'_> {
 }
 
 impl Delta<'_> {
-    /// Whether it may remove a string or a time to live, and leaves no whole value that tells of that.
+    /// Whether the delta may remove a string or TTL without leaving a new whole value as evidence.
     #[must_use]
     pub fn is_removal(&self) -> bool {
         let removes = |change: &Change<'_>| {
@@ -123,7 +130,7 @@ impl Delta<'_> {
         self.whole_value().is_none() && (self.clear.is_some() || self.changes.iter().any(removes))
     }
 
-    /// The whole value that it adds.
+    /// The whole value that the delta adds, if any.
     #[must_use]
     pub fn whole_value(&self) -> Option<&Atom<'_>> {
         let whole = self.changes.iter().filter(|change| change.place.kind == Kind::Whole);
@@ -131,17 +138,17 @@ impl Delta<'_> {
     }
 }
 
-/// Decides which atoms of a slot go when it merges a copy.
+/// Decides which of a slot's atoms to remove when merging a copy.
 #[derive(Debug)]
 pub struct Merge<'c> {
     copy: &'c SlotCopy<'c>,
-    /// By the hash of a key, the time of the latest write of it that the slot has missed.
+    /// The time of the latest write that the slot has missed, by key hash.
     missed: BTreeMap<u32, u64>,
     learnt: Absent,
 }
 
 impl<'c> Merge<'c> {
-    /// For a slot with this context.
+    /// Starts merging `copy` into a slot with the context `own`.
     #[must_use]
     pub fn new(copy: &'c SlotCopy<'c>, own: &Context) -> Self {
         let (learnt, mut missed) = (copy.absent.since(own), BTreeMap::new());
@@ -156,9 +163,10 @@ impl<'c> Merge<'c> {
         Self { copy, missed, learnt }
     }
 
-    /// Whether an atom of the slot goes.
+    /// Whether to remove a local atom.
     ///
-    /// A write that has removed it is later, and is a removal or has left a value. That is in the copy, or was evicted, or was removed in turn.
+    /// Any write that removed the atom has a later dot, and either was a removal or left a value. That value
+    /// is in the copy, or was evicted, or was itself removed.
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
         if !self.copy.lacks(atom.dot) {
             return false;
@@ -170,13 +178,15 @@ impl<'c> Merge<'c> {
         let missed = self.missed.get(&hash_of(db, key)).copied().unwrap_or(0);
         let may_be_dead = atom.dot.time < missed.max(self.learnt.forgotten.latest());
         if may_be_dead {
-            // If it is not, this is an eviction, and a third site may still have what the atom has replaced.
+            // If the atom is actually live, this is an eviction, and a third site may still have the value
+            // that it replaced.
             self.learnt.add_tombstone(atom.dot, db, key);
         }
         may_be_dead
     }
 
-    /// What the slot [adds](Absent::extend) to its own knowledge, once it has asked about each of its atoms.
+    /// Returns the metadata for the slot to [add](Absent::extend) to its own. Call this after checking every
+    /// atom.
     #[must_use]
     pub fn finish(self) -> Absent {
         self.learnt

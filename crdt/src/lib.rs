@@ -1,15 +1,19 @@
-//! The rules by which active-active sites merge their writes. Like `kv-core`, this crate has no I/O, clock or random number.
+//! The CRDT rules by which active-active sites merge their writes. Like `kv-core`, this crate uses no I/O,
+//! clocks or randomness.
 //!
-//! The data of a slot is a set of [`Atom`]s, each with a unique [`Dot`], and a [`Context`] of all dots that the slot has seen. An atom that
-//! is missing, though the context has its dot, was removed. What clients see is a function of the atoms ([`Register::shown`], [`Kind`],
-//! [`expiry`]), so sites with equal atoms have equal data.
+//! A slot's state is a set of immutable entries ([`Atom`]s), each identified by a unique [`Dot`], plus a
+//! causal [`Context`] of all dots that the slot has seen. If the context contains a dot but its atom is
+//! missing, the atom was removed. The data visible to clients is a function of the atoms
+//! ([`Register::shown`], [`Kind`], [`expiry`]), so sites with the same atoms have the same data.
 //!
-//! Atoms travel in two ways:
+//! Atoms are replicated in two ways:
 //!
-//! - A write is a [`Delta`]. A site applies it once, and only after all that it depends on ([`Delta::admit`]).
-//! - A site that lacks such a predecessor merges a [`SlotCopy`].
+//! - Each write produces a [`Delta`]. A site applies it once, and only after all its dependencies
+//!   ([`Delta::admit`]).
+//! - A site that is missing a dependency merges a [`SlotCopy`].
 //!
-//! Both only join states, so neither their order nor a repetition matters. Only eviction ([`Absent`]) lets sites with equal contexts differ.
+//! Both are state joins, so they are commutative and idempotent. Sites with equal contexts can differ only
+//! through eviction ([`Absent`]).
 
 mod codec;
 mod copy;

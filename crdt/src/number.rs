@@ -1,9 +1,9 @@
-//! The numbers of counters.
+//! Counter arithmetic.
 
-/// No longer text is a number. The longest double has 327 characters.
+/// Longer strings are not parsed as numbers. The longest double has 327 characters.
 const LONGEST: usize = 400;
 
-/// A sum of increments. Integers are kept apart, so that they add up exactly.
+/// A sum of increments. Integers are summed separately to keep them exact.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Amount {
     /// The sum of the integers.
@@ -12,13 +12,13 @@ pub struct Amount {
     pub float: f64,
 }
 
-/// Opposite infinities cancel out.
+/// Maps NaN to 0, so that opposite infinities cancel out.
 fn defined(number: f64) -> f64 {
     if number.is_nan() { 0.0 } else { number }
 }
 
 impl Amount {
-    /// The number in a text, if it is one.
+    /// Parses a number. Returns `None` if `text` is not numeric.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(Some(text).filter(|text| text.len() <= LONGEST)?).ok()?;
@@ -32,13 +32,13 @@ impl Amount {
         }
     }
 
-    /// The sum of both.
+    /// Returns `self + other`.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self { integer: self.integer.wrapping_add(other.integer), float: defined(self.float + other.float) }
     }
 
-    /// The difference of both.
+    /// Returns `self - other`.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         self.plus(Self { integer: other.integer.wrapping_neg(), float: -other.float })

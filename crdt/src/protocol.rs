@@ -1,28 +1,29 @@
-//! The messages between the link of an active-active site and the masters of all sites.
+//! The protocol between an active-active site's cross-site replicator and the masters of all sites.
 //!
-//! The link only reads at other sites, and changes only its own. It keeps nothing: masters check each update themselves, so a wrong
-//! position costs time and no data. `site` is the name of the site that asks, and `term` a [`State::term`].
+//! The replicator only reads from other sites and only writes to the local one. It is stateless: masters
+//! validate every update themselves, so a wrong position costs time but never data. `site` is the name of the
+//! requesting site, and `term` is a [`State::term`].
 //!
-//! | request at another site, as a user with `+sitesync` | answer |
+//! | request to another site, as a user with `+sitesync` | reply |
 //! |---|---|
-//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | as for a [standby](kv_core::sites) |
+//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a [standby](kv_core::sites) |
 //! | `SITESYNC STATE uid shard` | a [`State`] |
-//! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream from `offset` on |
-//! | `SITESYNC CONTEXTS uid shard site first` | a [`State`] with the slot to ask for next, if any, and commands with the [contexts](crate::Update::Context) from slot `first` up to there |
-//! | `SITESYNC COPY uid shard site wanted` | the first of the wanted slots, and their [copies](crate::SlotCopy) |
+//! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream starting at `offset` |
+//! | `SITESYNC CONTEXTS uid shard site first` | a [`State`], the next slot to request (if any), and commands with the [contexts](crate::Update::Context) from slot `first` up to that slot |
+//! | `SITESYNC COPY uid shard site wanted` | a prefix of the wanted slots, and their [copies](crate::SlotCopy) |
 //!
-//! The bytes are compressed by zstd.
+//! Payloads are compressed with zstd.
 //!
-//! | request at the own site, as the control user | answer |
+//! | request to the local site, as the control user | reply |
 //! |---|---|
 //! | `KV SITE STATE uid shard` | a [`State`] |
-//! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the rest is applied in one transaction |
+//! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the other updates are applied in one transaction |
 //! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
 //! | `KV SITE MERGE uid shard term copies` | `OK` |
 //! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
 //! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |
 //!
-//! Any node answers `SITESYNC CONFLICTS` with the recent [`Conflict`]s of its shard, the latest first.
+//! Any node replies to `SITESYNC CONFLICTS` with its shard's recent [`Conflict`]s, newest first.
 
 use std::collections::BTreeMap;
 
@@ -34,56 +35,59 @@ use crate::Origin;
 /// The name of the command that carries an [`Update`](crate::Update) in a stream.
 pub const COMMAND: &str = "CRDT";
 
-/// The most sites.
+/// Maximum number of sites.
 pub const MOST_SITES: usize = 5;
 
-/// The state of a master that has its lease.
+/// The state of a master that holds its lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct State {
-    /// What a master of any site says. It has no record, and `wish.primary` writes the types that do not merge.
+    /// The fields shared with standby mode. There is no record, and `wish.primary` is the site that may write
+    /// non-mergeable types.
     pub status: Status,
     /// The names of the other sites.
     pub peers: Vec<String>,
-    /// False if the shard had keys before it was to be active-active. It then takes no part.
+    /// False if the shard already had keys when active-active mode was enabled. It then does not participate.
     pub is_active: bool,
-    /// Some of its slots have not [caught up](crate::Update::CaughtUp) with the peers, so it writes nothing that does not merge.
+    /// Whether some slots have not [caught up](crate::Update::CaughtUp) with the peers, in which case
+    /// non-mergeable writes are rejected.
     pub awaits_peers: bool,
-    /// It has a `maxmemory-policy`, so its copies may lack values that other sites have.
+    /// Whether the master has an evicting `maxmemory-policy`, so that its copies may be missing values that
+    /// other sites have.
     pub may_evict: bool,
-    /// Changes when the shard may have lost writes, or has other slots.
+    /// Changes whenever the shard may have lost writes or its slots change.
     pub term: String,
     /// The origin of its writes; `None` until it writes.
     pub origin: Option<Origin>,
-    /// For each site that reads the stream, the offset from which it has asked to keep it.
+    /// For each site that reads the stream, the offset from which it has asked for the stream to be retained.
     pub kept: BTreeMap<String, u64>,
-    /// How many conflicts it has noticed since it loaded its data.
+    /// Number of conflicts detected since the data was loaded.
     pub conflicts: u64,
 }
 
-/// How far the sites have each other's writes. Times are milliseconds since 1970, by the clock of the site that wrote.
+/// How far a site has caught up with its peers. Times are Unix milliseconds by the writing site's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Heard {
-    /// For each peer, up to when this site has its writes. A key that expired before all of these was not prolonged in time.
-    /// A master that is told of all its peers has caught up.
+    /// For each peer, the time up to which this site has its writes. If a key expired before all of these
+    /// times, no site extended its TTL in time. A master is caught up once every peer is listed.
     pub sites: BTreeMap<String, u64>,
 }
 
-/// A write that lost against one that it did not know of.
+/// A write that lost to a concurrent write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Conflict {
-    /// When this site noticed it, in milliseconds since 1970.
+    /// When this site detected the conflict, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The database.
     pub db: usize,
-    /// The key: its first 256 bytes, with those escaped that are no printable ASCII.
+    /// The first 256 bytes of the key, with everything except printable ASCII escaped.
     pub key: String,
     /// The field or member, in the same form.
     pub element: Option<String>,
-    /// The writes were of different types, and not of different values.
+    /// Whether the writes conflicted in type rather than in value.
     pub is_of_types: bool,
-    /// The write that this site had before is the one that lost.
+    /// Whether the losing write is the one that this site already had.
     pub lost_here: bool,
 }

@@ -1,4 +1,4 @@
-//! The atoms of one place, what clients see of them, and how a write changes them.
+//! Registers: the atoms at one location in a key, the value that clients see, and how writes change them.
 
 use std::borrow::Cow;
 
@@ -6,50 +6,52 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::{Amount, Change, Dot, Origin, Place};
 
-/// What one write has left at one place. It never changes.
+/// An immutable entry that one write added to one register.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Atom<'a> {
-    /// Its name.
+    /// The atom's unique ID.
     pub dot: Dot,
-    /// What it says.
+    /// The payload.
     pub content: Content<'a>,
 }
 
-/// What an atom says.
+/// An atom's payload.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Content<'a> {
-    /// A string, the value of a field, a score in digits, or nothing for a member of a set.
+    /// A string, a hash field's value, or a score as decimal text. Empty for a set member.
     Value {
         /// Its bytes.
         bytes: Cow<'a, [u8]>,
-        /// The bytes are the `DUMP` payload of a type that does not merge. It wins against any string.
+        /// Whether `bytes` is the `DUMP` payload of a non-mergeable type. Such a value wins over any string.
         is_dump: bool,
-        /// When the key expires, if this is its whole value; 0: never.
+        /// The key's expiry time if this is its whole value; 0 for no expiry.
         expire_at: u64,
     },
-    /// When the key expires; 0: never.
+    /// The key's expiry time; 0 for no expiry.
     Expiry(u64),
-    /// The increments of the atom's origin.
+    /// The increments made by the atom's origin.
     Count(Box<Count>),
-    /// The record that increments were removed.
+    /// Records that increments were removed (a counter reset).
     Reset(Box<Reset>),
 }
 
-/// A run of increments by one origin. Each further one replaces the atom. The run ends when its origin sees the atom removed.
+/// A run of increments by one origin. Each new increment replaces the atom. The run ends when its origin sees
+/// that the atom was removed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Count {
     /// The time of the first increment.
     pub run: u64,
-    /// The sum of all.
+    /// The sum of the run's increments.
     pub total: Amount,
-    /// If the sum of the counter rounds differently than the command did: that sum, and the command's result. The result is shown as long
-    /// as the sum stays.
+    /// The counter's sum and the command's result, if they differ because of rounding. Clients see the result
+    /// for as long as the sum is unchanged.
     pub rounded: Option<(Vec<u8>, Vec<u8>)>,
-    /// When the key was to expire at the last increment, if this is its whole value; 0: never. See [`expiry`].
+    /// The key's expiry time as of the last increment, if this is its whole value; 0 for no expiry. See
+    /// [`expiry`].
     pub expire_at: u64,
 }
 
-/// The part of a run that a removal saw. If the run went on meanwhile, only the rest of it counts.
+/// The part of a run that a removal observed. If the run continued concurrently, only the remainder counts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reset {
     /// The atom that was removed.
@@ -60,12 +62,12 @@ pub struct Reset {
     pub total: Amount,
 }
 
-/// What clients see at a place.
+/// A register's value as seen by clients.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Shown<'r, 'a> {
     /// The content of this atom.
     Atom(&'r Atom<'a>),
-    /// The digits of a counter.
+    /// A counter's value as decimal text.
     Sum(Vec<u8>),
 }
 
@@ -89,31 +91,31 @@ impl<'a> Content<'a> {
 }
 
 impl Atom<'_> {
-    /// The bytes of a value; none for other atoms.
+    /// The value's bytes. Empty if the atom is not a value.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         if let Content::Value { bytes, .. } = &self.content { bytes } else { &[] }
     }
 
-    /// Whether it is a value.
+    /// Whether the atom is a value.
     #[must_use]
     pub const fn is_value(&self) -> bool {
         matches!(self.content, Content::Value { .. })
     }
 
-    /// Whether it is a value of a type that does not merge.
+    /// Whether the atom is a value of a non-mergeable type.
     #[must_use]
     pub const fn is_dump(&self) -> bool {
         matches!(self.content, Content::Value { is_dump: true, .. })
     }
 
-    /// The increments, if it has any.
+    /// The atom's run of increments, if it is one.
     #[must_use]
     pub fn count(&self) -> Option<&Count> {
         if let Content::Count(count) = &self.content { Some(count) } else { None }
     }
 
-    /// The record of a removal, if it is one.
+    /// The atom's counter reset, if it is one.
     #[must_use]
     pub fn reset(&self) -> Option<&Reset> {
         if let Content::Reset(reset) = &self.content { Some(reset) } else { None }
@@ -134,7 +136,7 @@ impl Atom<'_> {
     }
 }
 
-/// The atoms of one place. There are several after writes that did not know of each other, and in counters.
+/// The atoms at one location in a key. Counters and concurrent writes result in more than one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Register<'a>(SmallVec<[Atom<'a>; 1]>);
 
@@ -145,12 +147,12 @@ impl<'a> Register<'a> {
         &self.0
     }
 
-    /// Takes the atoms out.
+    /// Consumes the register and returns its atoms.
     pub fn into_atoms(self) -> impl Iterator<Item = Atom<'a>> {
         self.0.into_iter()
     }
 
-    /// Adds an atom, or replaces the one with its dot.
+    /// Adds an atom, replacing any with the same dot.
     pub fn insert(&mut self, atom: Atom<'a>) {
         match self.0.binary_search_by_key(&atom.dot, |atom| atom.dot) {
             Ok(index) => self.0.get_mut(index).into_iter().zip([atom]).for_each(|(old, new)| *old = new),
@@ -163,25 +165,25 @@ impl<'a> Register<'a> {
         self.0.retain(|atom| keeps(atom));
     }
 
-    /// Removes and adds what a change says.
+    /// Applies the removals and additions in `change`.
     pub fn apply(&mut self, change: &Change<'a>) {
         self.retain(|atom| !change.removes.contains(&atom.dot));
         change.adds.iter().for_each(|atom| self.insert(atom.clone()));
     }
 
-    /// Whether it has more than records of removals.
+    /// Whether the register contains anything other than counter resets.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.0.iter().any(|atom| atom.reset().is_none())
     }
 
-    /// Whether it has increments.
+    /// Whether the register contains increments.
     #[must_use]
     pub fn has_counts(&self) -> bool {
         self.0.iter().any(|atom| atom.count().is_some())
     }
 
-    /// The values, of which one wins.
+    /// All concurrent values, including the winner.
     pub fn values(&self) -> impl Iterator<Item = &Atom<'a>> {
         self.0.iter().filter(|atom| atom.is_value())
     }
@@ -192,7 +194,7 @@ impl<'a> Register<'a> {
         self.values().max_by_key(|atom| (atom.is_dump(), atom.dot))
     }
 
-    /// What clients see: the winner, plus all increments. A winner that is no number hides them.
+    /// The value that clients see: the winner plus all increments. A non-numeric winner hides the increments.
     #[must_use]
     pub fn shown(&self) -> Option<Shown<'_, 'a>> {
         let latest = self.0.iter().rev().find_map(Atom::count);
@@ -203,7 +205,7 @@ impl<'a> Register<'a> {
         Some(Shown::Sum(rounded.map_or(sum, |(_, result)| result.clone())))
     }
 
-    /// `None` if the winner is no number.
+    /// The winner plus all increments, or `None` if the winner is not a number.
     fn sum(&self) -> Option<Amount> {
         let base = match self.winner() {
             Some(winner) if winner.is_dump() => return None,
@@ -219,10 +221,11 @@ impl<'a> Register<'a> {
         }))
     }
 
-    /// The change by which `origin` removes all that is here. `next` makes its dots.
+    /// Builds the change with which `origin` clears this register. `next` generates new dots.
     ///
-    /// Other origins may go on with their runs before they hear of this, so each of those gets a [`Reset`]. It replaces the earlier ones
-    /// for that origin. The own run ends here, and needs none.
+    /// Other origins may continue their runs before they learn of the removal, so each of those runs gets a
+    /// [`Reset`], which replaces earlier ones for that origin. The run of `origin` itself ends here and needs
+    /// none.
     pub fn remove<'c>(&self, place: Place<'c>, origin: Origin, mut next: impl FnMut() -> Dot) -> Change<'c> {
         let mut change = Change { place, removes: SmallVec::new(), adds: SmallVec::new() };
         for atom in self.0.iter().filter(|atom| atom.reset().is_none_or(|reset| reset.of.origin == origin)) {
@@ -238,7 +241,7 @@ impl<'a> Register<'a> {
         change
     }
 
-    /// The change by which `origin` replaces all that is here by a value or an expiry.
+    /// Builds the change with which `origin` overwrites this register with a value or an expiry time.
     pub fn write<'c>(
         &self,
         place: Place<'c>,
@@ -251,8 +254,9 @@ impl<'a> Register<'a> {
         change
     }
 
-    /// The change that adds `by`, after which the place shows `result` until `expire_at`. `None` if the winner is no number: the result is
-    /// then to be written.
+    /// Builds the change that increments the register by `by`, so that clients see `result` until
+    /// `expire_at`. Returns `None` if the winner is not a number, in which case the caller should write
+    /// `result` instead.
     #[must_use]
     pub fn increment<'c>(
         &self,
@@ -280,10 +284,11 @@ impl<'a> Register<'a> {
         })
     }
 
-    /// The records of removals that `origin` may remove: those whose run has no atom here, and either was its own, or was removed
-    /// before this Unix time.
+    /// The counter resets that `origin` may purge: those whose run has no atom left, and either belonged to
+    /// `origin` or was removed before the Unix time `before_ms`.
     ///
-    /// Only the origin of a run knows that it has ended. If another one forgets, a run that went on unheard counts in full again.
+    /// Only a run's origin knows that the run has ended. If another origin purges the reset, a run that
+    /// continued without its knowledge counts in full again.
     pub fn spent_resets(&self, origin: Origin, before_ms: u64) -> impl Iterator<Item = Dot> {
         let is_needed = |reset: &Reset| {
             let of_origin = self.0.iter().filter(|atom| atom.dot.origin == reset.of.origin);
@@ -304,9 +309,11 @@ impl<'a> FromIterator<Atom<'a>> for Register<'a> {
     }
 }
 
-/// When a key expires (0: never), by the registers of its whole value and of its expiry. The last write of either decides.
+/// Computes a key's expiry time (0 for none) from its whole-value and TTL registers. The latest write to
+/// either wins.
 ///
-/// Increments that a removal did not see may be left without any such write. They then live for as long as any of their writers expected.
+/// Increments concurrent with a removal may survive without any such write. They then get the latest expiry
+/// time that any of their writers saw.
 #[must_use]
 pub fn expiry(whole: &Register<'_>, expiry: &Register<'_>) -> u64 {
     match whole

@@ -1,4 +1,5 @@
-//! The short form of the most common write. Its times are differences, and what varies between writes comes first, so it compresses fast.
+//! A compact encoding for the most common write, setting a string. Times are stored as differences and the
+//! varying fields come first, so it compresses quickly.
 
 use std::borrow::Cow;
 
@@ -9,27 +10,27 @@ use crate::{
     Atom, Change, Clear, Content, Context, Delta, Dot, Malformed, Origin, Place, Reader, Span, Wire,
 };
 
-/// A write by which a string replaces the only atom of its key, or none. It is read as a [`Delta`].
+/// A write that sets a string on a key with at most one atom. It is decoded as a [`Delta`].
 #[derive(Clone, Copy, Debug)]
 pub struct StringWrite<'a> {
     /// The slot of the key.
     pub slot: Slot,
-    /// Its last dot is that of the string.
+    /// The write's span, whose last dot identifies the new string.
     pub span: &'a Span,
     /// The database of the key.
     pub db: usize,
-    /// What the slot has evicted, which is [cleared](Clear).
+    /// The slot's evicted context, which the write [clears](Clear).
     pub evicted: Option<&'a Context>,
-    /// The atom that goes.
+    /// The atom being replaced.
     pub old: Option<Dot>,
     /// The string.
     pub bytes: &'a [u8],
-    /// When it expires; 0: never.
+    /// The expiry time; 0 for no expiry.
     pub expire_at: u64,
 }
 
 impl StringWrite<'_> {
-    /// Appends the bytes of the [`Update`](crate::Update) with this write.
+    /// Encodes this write as an [`Update`](crate::Update) and appends it to `out`.
     #[inline]
     pub fn write_update(&self, out: &mut Vec<u8>) {
         let Span { after, last, needs } = self.span;
@@ -49,7 +50,7 @@ impl StringWrite<'_> {
     }
 }
 
-/// Reads what follows the slot: the span, and the atom that goes.
+/// Reads the fields after the slot: the span and the dot of the replaced atom.
 pub(crate) fn read_dots(from: &mut Reader<'_>) -> Result<(Span, Option<Dot>), Malformed> {
     let (after, old, last): (u64, u64, Dot) = (from.read()?, from.read()?, from.read()?);
     let time = |age| if age == 0 { Ok(0) } else { last.time.checked_sub(age).ok_or(Malformed) };
@@ -58,7 +59,7 @@ pub(crate) fn read_dots(from: &mut Reader<'_>) -> Result<(Span, Option<Dot>), Ma
     Ok((span, Some(Dot { time: time(old)?, origin }).filter(|old| old.time != 0)))
 }
 
-/// Reads what follows the tag.
+/// Decodes a string write whose tag has already been read.
 pub(crate) fn read<'a>(from: &mut Reader<'a>) -> Result<Delta<'a>, Malformed> {
     let (slot, (span, old), db) = (from.read()?, read_dots(from)?, from.read()?);
     let clear = from.read::<Option<Context>>()?.map(|seen| Clear { seen, spared: None });

@@ -102,12 +102,16 @@ async fn an_archive_of_the_first_format_gives_its_backup_and_later_moments() {
 async fn what_the_store_lacks_is_refused_with_what_it_has() {
     let folder = Folder::new(&["one", "two"]);
     for (cluster, target, expected) in [
-        ("shop", Target::Latest, "name one of them with its UID: shop/one"),
+        ("shop", Target::Latest, "specify one as NAME/UID: shop/one"),
         ("shoe", Target::Latest, "no backup of the cluster shoe; it has shop"),
-        ("../shop", Target::Latest, "is not the name of a cluster"),
+        ("../shop", Target::Latest, "is not a valid cluster name"),
         ("shop/one", Target::Backup("other".to_owned()), BACKUP),
-        ("shop/one", Target::Time(BETWEEN_MS - 60_000), "its first moment is 2026-12-27T04:53:40.261Z"),
-        ("shop/one", Target::Time(BETWEEN_MS + 5000), "its last moment is 2026-12-27T04:53:44.264Z"),
+        (
+            "shop/one",
+            Target::Time(BETWEEN_MS - 60_000),
+            "its first recovery point is 2026-12-27T04:53:40.261Z",
+        ),
+        ("shop/one", Target::Time(BETWEEN_MS + 5000), "its last recovery point is 2026-12-27T04:53:44.264Z"),
     ] {
         let refusal = folder.refusal(cluster, target).await;
         assert!(refusal.contains(expected), "{refusal}");

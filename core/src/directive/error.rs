@@ -52,7 +52,7 @@ pub enum Place {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// There is no such directive.
-    #[error("is not a known directive{}", .suggestion.map(|near| format!("; did you mean '{near}'?")).unwrap_or_default())]
+    #[error("is no directive{}", .suggestion.map(|near| format!("; did you mean '{near}'?")).unwrap_or_default())]
     Unknown {
         /// The most similar directive name, if any is close enough.
         suggestion: Option<&'static str>,

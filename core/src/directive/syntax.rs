@@ -295,8 +295,8 @@ mod tests {
             ("maxmemori 1", "kv.conf:1 'maxmemori': is no directive; did you mean 'maxmemory'?"),
             (
                 "loadmodule x.so arg",
-                "kv.conf:1 'loadmodule': is not supported; the node has no modules: remove the line, and keep the data \
-                 of a module in a server that has it",
+                "kv.conf:1 'loadmodule': is not supported; remove the line and keep module data on a server \
+                 that has the module, since the node cannot load modules",
             ),
             (
                 "rename-command GET",
@@ -322,7 +322,7 @@ mod tests {
         let shown: Vec<_> = settings.iter().map(|s| format!("{}={}", s.directive.name, s.value)).collect();
         assert_eq!(shown, ["port=7000", "save=900 1 300 10", "requirepass=--secret", "save="]);
         for (argv, expected) in [
-            (["-p", "7000"], "-p: a flag starts with --, such as --port 6379"),
+            (["-p", "7000"], "-p: expected a flag that starts with --, such as --port 6379"),
             (
                 ["--rename-command", "--port"],
                 "--rename-command: takes a command and its new name; got 0 arguments",
@@ -330,7 +330,7 @@ mod tests {
             (["--appendonly", "--port"], "--port: takes at least one argument; got 0 arguments"),
             (["--port", "--dir"], "--port: must be a whole number from 0 to 65535; got \"--dir\""),
             (["--port", "x"], "--port: must be a whole number from 0 to 65535; got \"x\""),
-            (["7000", "--port"], "7000: a flag starts with --, such as --port 6379"),
+            (["7000", "--port"], "7000: expected a flag that starts with --, such as --port 6379"),
         ] {
             let error = parse_flags(&argv).unwrap_err().to_string();
             assert_eq!(error, format!("*** FATAL CONFIG ERROR *** {expected}"));

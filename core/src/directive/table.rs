@@ -348,7 +348,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("kv-source-key", Kind::Secret, "", "PEM-encoded private key for kv-source-cert.").operator(),
     directive("kv-busy-after", Kind::Integer { min: 1000, max: 3_600_000 }, "15000", "Milliseconds after which a node that is busy with a single command is considered unresponsive. Set from spec.failover.busyAfter.").operator(),
     directive("kv-game-days", Kind::Bool, "no", "Allow fault injection with KVFAULT. Set from spec.failover.gameDays.").operator(),
-    directive("kv-resync-wait-timeout", Kind::Integer { min: 0, max: i64::MAX }, "2000", "Milliseconds that a node waits for a new upstream after losing its old one, before it starts over.").operator(),
+    directive("kv-resync-wait-timeout", Kind::Integer { min: 0, max: i64::MAX }, "2000", "Milliseconds that a relaying replica waits to catch up with a downstream replica that is ahead of it, before falling back to a full resync.").operator(),
 ];
 
 #[cfg(test)]
@@ -387,9 +387,9 @@ mod tests {
     #[test]
     fn what_is_refused_says_what_to_do() {
         for (text, expected) in [
-            ("loadmodule /a.so x", "keep the data of a module in a server that has it"),
+            ("loadmodule /a.so x", "keep module data on a server that has the module"),
             ("sentinel monitor shop 127.0.0.1 6379 2", "run redis-sentinel with it"),
-            ("sentinel", "a KvCluster, whose nodes answer Sentinel's clients"),
+            ("sentinel", "a KvCluster, whose nodes serve Sentinel clients"),
             ("rdma-port 6379", "have clients connect to port"),
         ] {
             let error = parse_file(text, "f").unwrap_err().to_string();

@@ -370,7 +370,7 @@ mod tests {
             (
                 "shutdown-on-sigterm",
                 &["now please"],
-                "error: must be some of default, save, nosave, now, force, safe, failover; got \"now please\"",
+                "error: must be one or more of default, save, nosave, now, force, safe, failover; got \"now please\"",
             ),
             ("port", &["70000"], "error: must be a whole number from 0 to 65535; got \"70000\""),
             ("bf.bloom-fp-rate", &["1"], "error: must be a number above 0 and below 1; got \"1\""),
@@ -378,7 +378,7 @@ mod tests {
             (
                 "save",
                 &["900"],
-                "error: takes pairs of seconds and changes, or an empty text; got 1 arguments",
+                "error: takes pairs of seconds and changes, or an empty string; got 1 arguments",
             ),
             ("maxmemory", &["-1"], "error: must be a size such as 100, 64kb, 512mb or 2gb; got \"-1\""),
             ("dbfilename", &["../x"], "error: must be a name without a path; got \"../x\""),

@@ -407,9 +407,9 @@ mod tests {
   proxy:
     transactionsAcrossShards: Split  # for the cache with the prefix ":1:"
 # If the transactions on "keyv:" are only pipelines, proxy.transactionsAcrossShards: Split keeps these keys spread.
-# No group is needed for "page:": the proxy takes these commands apart.
+# No group is needed for "page:": the proxy splits these commands.
 # Some keys begin with an id or are very short, so no group fits them. They need a hash tag.
-# Some keys ("cart:") have different hash tags, or only some have one. They need the same: a group would override their tags."#;
+# Some keys ("cart:") have different hash tags, or only some have one. Give them the same tag, since a group would override their tags."#;
         assert_eq!(
             yaml(&groups(&[("mail:", Some("m")), ("other:", None)]), &combinations).join("\n"),
             expected
@@ -423,9 +423,10 @@ mod tests {
         let added = of(Some(&groups), ["rq:job:secret", "log:secret"]);
         assert!(added.starts_with(r#"add {prefix: "log:", hashTag: "rq:"} to spec.keyGroups"#), "{added}");
         assert!(
-            of(None, ["rq:a", "rq:b"]).starts_with(r#"give the keys that begin with "rq:" one hash tag"#)
+            of(None, ["rq:a", "rq:b"])
+                .starts_with(r#"give the keys that begin with "rq:" the same hash tag"#)
         );
-        assert!(of(Some(&groups), ["1234", "rq:b"]).starts_with("give the keys one hash tag"));
+        assert!(of(Some(&groups), ["1234", "rq:b"]).starts_with("give the keys the same hash tag"));
         assert!(of(Some(&groups), ["cart:{7}", "cart:{8}"]).starts_with("the keys have different hash tags"));
         assert_eq!(of(Some(&groups), ["rq:job:{a}", "log:a"]), added, "in a group, a tag does not count");
     }

@@ -202,6 +202,6 @@ fn lacking(view: &View<'_>, config: &ShardConfig, master: &Seen<'_>, report: &No
 fn stray(view: &View<'_>) -> Option<Reason> {
     let seen = view.nodes.iter().find(|seen| seen.stray)?;
     let report = seen.node.report.as_ref()?;
-    let found = format!("{} in shard {} of cluster {}", report.name, report.shard, report.uid);
+    let found = format!("{} of shard {} of cluster {}", report.name, report.shard, report.uid);
     Some(Reason::StrayNode { node: seen.node.name.clone(), found })
 }

@@ -284,7 +284,7 @@ fn refused_source(spec: &ClusterSpec, plan: &Plan) -> Option<Problem> {
     let refused = adoption::is_refused(spec.source.as_ref(), configs);
     let source = spec.source.as_ref().filter(|_| refused)?;
     let message = format!(
-        "spec.source is ignored: the data from {source} would replace this cluster's data; remove \
+        "spec.source is ignored: the data of {source} would replace this cluster's data; remove \
          spec.source, or use it in a new cluster"
     );
     Some(Problem { reason: "SourceRefused".to_owned(), message })

@@ -10,7 +10,7 @@ fn wanted(name: &str, rules: &str, passwords: &[&str]) -> Wanted {
     Wanted { name: name.to_owned(), rules: Some(rules.to_owned()), passwords: Some(passwords) }
 }
 
-/// A table after these changes, each at its time.
+/// Builds a table from timestamped changes.
 fn table(changes: &[(u64, &str, Option<&str>)]) -> Table {
     let mut table = Table::default();
     for (now_ms, name, rules) in changes {
@@ -48,7 +48,7 @@ proptest! {
         }
     }
 
-    /// Nodes whose clients change users, and whose tables are merged two at a time, as they come.
+    /// Clients change users on several nodes, whose tables are merged pairwise at random times.
     #[test]
     fn the_last_change_of_each_user_counts(
         changes in vec((0..3_usize, "[ab]", proptest::option::of("[xy]"), any::<bool>()), 1..30),
@@ -145,7 +145,7 @@ fn users_of_the_spec_are_put_right_and_those_of_others_are_left_alone() {
     let expected = [("app", "on +get #bb"), (DEFAULT, "on ~* #aa"), ("vault", "off")];
     assert_eq!(table.rules().collect::<Vec<_>>(), expected);
 
-    // A user of the spec ends with it, also if somebody has just changed it.
+    // A user removed from the spec is deleted, even if a client has just changed it.
     table.change("app", Some("on +@all".into()), 6).unwrap();
     table.give(&spec[..1], HOUR_MS, 7);
     assert_eq!(table.rules().map(|(name, _)| name).collect::<Vec<_>>(), [DEFAULT, "vault"]);
@@ -197,7 +197,7 @@ fn a_user_that_was_deleted_and_forgotten_does_not_return_with_an_old_volume() {
     for both in [merged(&present, &returned), merged(&returned, &present)] {
         assert_eq!(both.rules().map(|(name, _)| name).collect::<Vec<_>>(), ["kept", "new"]);
     }
-    // A node whose clock is late can make the user again.
+    // A node whose clock is behind can still recreate the user.
     present.change("gone", Some("on".into()), 1).unwrap();
     assert_eq!(merged(&present, &returned).rules_of("gone"), Some("on"));
 }

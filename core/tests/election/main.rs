@@ -1,10 +1,11 @@
-//! Every course that elections among three nodes can take, within small bounds: all orders in which messages arrive, late, twice or
-//! never, in which leases end, and in which nodes crash and propose. What is promised, accepted and proposed is decided by the real code.
+//! Bounded model checking of elections among three nodes. Explores every interleaving of message delivery
+//! (late, duplicated or lost), lease expiry, crashes and proposals. The production code decides what is
+//! promised, accepted and proposed.
 //!
-//! In each state: nobody acknowledges under an older epoch than somebody before (M), an epoch has one config, and whoever can
-//! acknowledge has every write that was acknowledged (L).
+//! Invariants checked in every state: acknowledgement epochs never decrease (M), each epoch has only one
+//! configuration, and any node that can acknowledge has all acknowledged writes (L).
 
-// A course that breaks a rule ends the test, wherever that is found.
+// Helper functions may panic too, since any violation should fail the test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod model;
@@ -18,7 +19,7 @@ fn explore(bounds: Bounds) -> usize {
     let mut model = Model::new(bounds);
     let first = State::first();
     let mut known = HashMap::from([(first.clone(), 0)]);
-    // Each state with the one that it came from, and what happened.
+    // Each state, with its predecessor and the event that led to it.
     let mut states = vec![(first, 0, String::new())];
     let mut at = 0;
     while at < states.len() {
@@ -39,7 +40,7 @@ fn explore(bounds: Bounds) -> usize {
     states.len()
 }
 
-/// How the last state came about.
+/// Formats the trace that leads to the last state.
 fn course(states: &[(State, usize, String)]) -> String {
     let mut steps = Vec::new();
     let mut at = states.len() - 1;

@@ -1,5 +1,5 @@
-//! Three nodes, the messages between them, and what can happen next. Time is left out: a lease ends whenever it likes, but at the
-//! master before it does at who granted it.
+//! The model: three nodes, the messages in flight, and the possible transitions. Time is not modelled. A
+//! lease may expire at any point, but always on the master before it does on the grantor.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -17,16 +17,16 @@ use kv_core::topology::Topology;
 
 const NODES: usize = 3;
 
-/// How far courses are followed.
+/// Limits on the explored state space.
 #[derive(Clone, Copy)]
 pub struct Bounds {
-    /// The highest epoch that anybody proposes.
+    /// The highest epoch that may be proposed.
     pub epoch: u64,
     pub writes: u8,
     pub crashes: u8,
 }
 
-/// What stands in a stream: a write, by its number, or the barrier of an epoch.
+/// A replication stream entry: a numbered write, or an epoch's barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Entry {
     Write(u8),
@@ -38,17 +38,17 @@ struct Node {
     running: bool,
     confirmed: bool,
     promised: u8,
-    /// Which of the model's configs it accepted last.
+    /// Index of the last accepted configuration in `Model::configs`.
     config: u8,
     log: Vec<Entry>,
-    /// The epoch whose master gave the stream its id.
+    /// Stands in for the replication ID: the epoch in which the history started.
     history: u8,
     restored: bool,
-    /// Whether it has heard its master within the lease.
+    /// Whether the node has heard from its master within the lease duration.
     hears: bool,
-    /// As the master: who has granted it its lease.
+    /// Master only: the nodes that have granted a lease.
     granted: [bool; NODES],
-    /// As the master: how much of the stream others hold, and how much enough of them do.
+    /// Master only: each node's acknowledged offset. `durable` is the offset reached by a quorum.
     held: [u8; NODES],
     durable: u8,
     barrier: u8,
@@ -68,19 +68,20 @@ pub struct State {
     written: u8,
     crashed: u8,
     acknowledged: Vec<u8>,
-    /// The newest epoch that a write was acknowledged under, and whether an older one was after it.
+    /// The newest epoch in which a write was acknowledged. `regressed` is set if a write was later
+    /// acknowledged in an older one.
     newest: u8,
     regressed: bool,
 }
 
-/// What a proposer sees: itself or the operator, whom it reaches, and what these say.
+/// A proposer's view: the state of the nodes that it can reach, and whether it is the operator.
 type Sight = (Vec<(bool, bool, Option<Node>)>, bool);
 
 pub struct Model {
     bounds: Bounds,
     spec: ClusterSpec,
     configs: Vec<ShardConfig>,
-    /// What the planner says to what is seen.
+    /// Caches the planner's step for each view.
     plans: HashMap<Sight, Option<Step>>,
 }
 
@@ -93,7 +94,7 @@ fn ordinal(id: NodeId) -> u8 {
 }
 
 impl State {
-    /// Node 0 leads; all know it.
+    /// The initial state, in which all nodes know that node 0 is the master.
     pub fn first() -> Self {
         let node = |n: usize| Node {
             running: true,
@@ -120,7 +121,7 @@ impl State {
         }
     }
 
-    /// The rule that this state breaks.
+    /// The invariant that this state violates, if any.
     pub fn broken(&self, model: &Model) -> Option<String> {
         if self.regressed {
             return Some("a write was acknowledged under an older epoch than one before".into());
@@ -196,7 +197,7 @@ impl Model {
         lease::until(&self.configs[usize::from(node.config)], id(n), granted, None) > 0
     }
 
-    /// Whether a node votes for nobody against its master.
+    /// Whether a lease prevents the node from voting against its master.
     fn bound(&self, n: usize, node: &Node) -> bool {
         let standing = self.standing(n, node);
         match (standing.state(), standing.role()) {
@@ -206,7 +207,7 @@ impl Model {
         }
     }
 
-    /// All that can happen next.
+    /// All successor states, each with the event that leads to it.
     pub fn next(&mut self, state: &State) -> Vec<(String, State)> {
         let mut next = Vec::new();
         for n in 0..NODES {
@@ -226,7 +227,7 @@ impl Model {
         next
     }
 
-    /// What a node does by itself, and what befalls it.
+    /// Transitions that involve a single node.
     fn alone(&self, state: &State, n: usize, next: &mut Vec<(String, State)>) {
         let node = &state.nodes[n];
         let mut push = |event: &str, change: &dyn Fn(&mut State)| {
@@ -236,7 +237,7 @@ impl Model {
         };
         if !node.running {
             return push("starts", &|after| {
-                // It does not know whom it heard, and waits as if it had.
+                // A restarted node cannot know whether it granted a lease, so it assumes that it did.
                 let promise = self.standing(n, &after.nodes[n]).restart(n as u16);
                 let node = &mut after.nodes[n];
                 (node.running, node.confirmed, node.restored, node.hears) = (true, false, true, true);
@@ -265,7 +266,7 @@ impl Model {
         }
     }
 
-    /// A master with its lease answers for all that enough nodes hold.
+    /// A master that holds its lease acknowledges all writes that have reached a quorum.
     fn acknowledge(&self, state: &State, n: usize, next: &mut Vec<(String, State)>) {
         let node = &state.nodes[n];
         let config = &self.configs[usize::from(node.config)];
@@ -278,7 +279,7 @@ impl Model {
         let mut after = state.clone();
         after.nodes[n].durable = durable;
         if self.has_lease(state, n) {
-            // What was written before its epoch was another master's to answer for.
+            // Writes from earlier epochs were the previous master's to acknowledge.
             for entry in node.log.iter().take(usize::from(durable)).skip(usize::from(node.barrier)) {
                 if let Entry::Write(write) = entry
                     && !after.acknowledged.contains(write)
@@ -294,7 +295,7 @@ impl Model {
         next.push((format!("node {n} acknowledges"), after));
     }
 
-    /// What happens between a master and another node.
+    /// Transitions that involve a master and one other node.
     fn together(&self, state: &State, master: usize, other: usize, next: &mut Vec<(String, State)>) {
         let (leader, voter) = (&state.nodes[master], &state.nodes[other]);
         let mut push =
@@ -322,7 +323,7 @@ impl Model {
         }
     }
 
-    /// One more entry, or all of them if what the replica has is no part of what the master has.
+    /// Replicates one more entry, or does a full resync if the replica has diverged.
     fn follow(&self, state: &mut State, master: usize, other: usize) {
         let (log, history) = (state.nodes[master].log.clone(), state.nodes[master].history);
         let replica = &mut state.nodes[other];
@@ -336,7 +337,7 @@ impl Model {
         state.nodes[master].held[other] = replica.log.len() as u8;
     }
 
-    /// Whether the message does anything.
+    /// Delivers a message and returns whether it had any effect.
     fn deliver(&self, state: &mut State, message: Message) -> bool {
         match message {
             Message::Prepare { to, epoch, ended } => {
@@ -370,7 +371,7 @@ impl Model {
         true
     }
 
-    /// Messages that can do nothing any more make no difference.
+    /// Drops messages that can no longer have an effect, so that equivalent states compare equal.
     fn forget_idle(&self, state: &mut State) {
         let nodes = &state.nodes;
         state.messages.retain(|message| match *message {
@@ -384,7 +385,8 @@ impl Model {
         });
     }
 
-    /// The operator, or a node that has not heard its master for long, looks at those that it reaches, and says what is next.
+    /// Transitions in which the operator, or a node that has lost contact with its master, proposes a step
+    /// based on the nodes that it can reach.
     fn propose(&mut self, state: &State, next: &mut Vec<(String, State)>) {
         for proposer in 0..=NODES {
             let is_operator = proposer == NODES;
@@ -445,7 +447,8 @@ impl Model {
         succeed(&self.spec, &observed, 0)
     }
 
-    /// Whether anything is sent that is not on its way already. Who is to accept after the master is told by a later proposal.
+    /// Sends a step's messages and returns whether any is new. Only the first node is sent a configuration;
+    /// later proposals inform the others.
     fn send(&mut self, state: &mut State, step: Option<Step>) -> bool {
         let Some(Step::Do(action, _)) = step else { return false };
         let messages: Vec<Message> = match action {

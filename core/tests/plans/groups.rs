@@ -1,14 +1,14 @@
-//! The key groups of the nodes in a case.
+//! Key group commands for planner test cases.
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `groups want rq:,bull:` | the prefixes in the spec; `none` for none |
-//! | `groups keys a-1-0 5` | this master has so many keys in the way, which are known to its replicas up to offset 100 |
-//! | `groups old a-0-1`, `groups new a-0-1` | whether the release of the node has no groups |
-//! | `groups slow a-0-1`, `groups done a-0-1` | whether the node is putting keys into their new slots |
-//! | `groups round 3` | so many times, the nodes carry out the orders of the plan |
+//! | `groups want rq:,bull:` | sets the prefixes in the spec; `none` clears them |
+//! | `groups keys a-1-0 5` | this master has 5 conflicting keys, counted as of offset 100 |
+//! | `groups old a-0-1`, `groups new a-0-1` | the node's release lacks or supports key groups |
+//! | `groups slow a-0-1`, `groups done a-0-1` | the node is still moving keys to their new slots, or has finished |
+//! | `groups round 3` | the nodes execute the plan's orders 3 times |
 //!
-//! After such a line the output is the plan with groups.
+//! After any of these lines, the output includes the key group plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -127,7 +127,8 @@ impl Groups {
     }
 }
 
-/// Two operators with different specs and old knowledge send orders that arrive late, twice or never, while nodes fall silent.
+/// Two operators with different specs and stale views send orders that are delayed, duplicated or lost, while
+/// nodes become unresponsive.
 #[test]
 fn nodes_that_serve_all_keys_have_the_same_groups_whatever_two_operators_do() {
     let shard = |index| {

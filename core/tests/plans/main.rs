@@ -1,10 +1,11 @@
-//! Text-driven cases of the planner: `cases/*.txt`, each a series of states and the plans that they lead to.
+//! Data-driven planner tests. Each file in `cases/*.txt` is a series of states and the expected plans.
 //!
-//! A block is some lines that change the state, `----`, and what the planner says, up to an empty line. The state goes on from block
-//! to block; `scene.rs` says what lines there are. Every plan goes through the checker too.
-//! `UPDATE_PLANS=1 cargo test -p kv-core --test plans` writes what the planner says now; review the difference.
+//! A block consists of lines that change the state, `----`, and the expected output, and ends with an empty
+//! line. The state carries over between blocks; `scene.rs` documents the syntax. Every plan is also run
+//! through the safety checker. `UPDATE_PLANS=1 cargo test -p kv-core --test plans` updates the expected
+//! output; review the diff afterwards.
 
-// A case or a world that is not as it should be ends the test, wherever that is found.
+// Helper functions may panic too, since any unexpected result should fail the test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod groups;
@@ -16,7 +17,7 @@ use std::path::Path;
 
 use scene::Scene;
 
-/// Runs the blocks of a file, and returns the file as it should be.
+/// Runs a file's blocks, and returns its text with the actual output filled in.
 fn run(text: &str) -> String {
     let mut scene = Scene::default();
     let mut result = String::new();

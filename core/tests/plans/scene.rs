@@ -1,29 +1,29 @@
-//! The state that the lines of a case build up, for a cluster called `a`.
+//! Builds the state of a cluster named `a` from the lines of a test case.
 //!
 //! | line | meaning |
 //! |---|---|
 //! | `spec shards=1 replicas=2 topology=star\|chain\|tree:2 acknowledge=async\|semisync:1\|quorum:2 down-after=2000 durable=yes preferred=zone:eu:60000` | the spec |
-//! | `spec batch=100 at-once=2 paused=yes` | slots that move together, moves at the same time, and whether no other begins |
-//! | `spec single-server=refuse` | clients that use one shard as a single server hold no move up; `node 0 across-slots=5000 database=1`: they used keys of several slots together 5 s ago, and that database has keys |
-//! | `spec strategy=memory weights=1:3,2:2` | what shards get their shares of, and how much some get beside the others |
-//! | `shard 1 workload=3` | the lines that follow are about this shard, whose workload has so many nodes; with `bound=500:0` the operator may not vote against node 0 for so many ms (`bound=500`: it is not known against whom), with `witness=18:1` it has voted for node 1 under that epoch; `wish=a-0-1` is a user's, `forced=17` gives up that epoch |
-//! | `config 17: 0 1<0 2<1` | a config: its epoch, its master, its replicas and who feeds each; with `acknowledge=quorum:2` another mode than the spec's, with `overlap=0,1:2` voters of before and the copies that they keep, with `slots=0-99,200-300` other slots than its share |
-//! | `node 1 state=replica offset=90 ...` | a node; `state` gives it a new report that fits the last config, what follows departs from it |
-//! | `node 1 machine=m1 renewed=yes` | what it runs on, and that it was stopped on purpose and has not been ready since; `isolated=yes`: a master without its lease |
-//! | `shard 1 new=yes settling=yes` | its volumes are as new as its workload; what that asks for now is yet to be taken in |
-//! | `node 1 port=7001` | where it is found; `report=none`: it was started again, and has not answered yet |
-//! | `node 1 link=connecting unfed=2500` | its link to its parent, and for how many ms it got nothing; `version=2`: its release |
-//! | `node 1 disk=full` | it cannot write to its disk; `disk=dead`: it cannot even write a promise |
-//! | `node 0 memory=100:110:150` | megabytes of its data, what it uses in all, and its `maxmemory` |
-//! | `node 0 loads=100-199:80,5000:20` | megabytes that slots take; `commands=`: commands a second that ask for their keys |
-//! | `spec source=old:6379` | the shards follow it; a config with `source=old:6379` does, `source=none` ends it; `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=...` is how far its master is |
-//! | `node 0 export=following`, `export=h1` | the master has sent all keys of the slots that were asked for, or holds writes to them as `h1`; `import=h1`: all has arrived that was written until then, `import=lost`: no more comes |
-//! | `groups ...` | key groups, see `groups.rs` |
-//! | `gone 1` | the node is not there any more |
-//! | `apply` | the nodes that answer do what the last plan asks of them |
+//! | `spec batch=100 at-once=2 paused=yes` | slots per batch, concurrent migrations, and whether rebalancing is paused |
+//! | `spec single-server=refuse` | cross-slot clients do not block migration. `node 0 across-slots=5000 database=1`: the last cross-slot request was 5 s ago, and database 1 has keys |
+//! | `spec strategy=memory weights=1:3,2:2` | the rebalancing strategy and shard weights |
+//! | `shard 1 workload=3` | selects the shard for the following lines, and sets its workload's node count. `bound=500:0`: the operator may not vote against node 0 for 500 ms (`bound=500`: the lease holder is unknown). `witness=18:1`: it voted for node 1 in epoch 18. `wish=a-0-1`: a user requested this master. `forced=17`: a forced failover is allowed for epoch 17 |
+//! | `config 17: 0 1<0 2<1` | a configuration: epoch, master, and each replica with its upstream. `acknowledge=quorum:2` overrides the spec's mode, `overlap=0,1:2` gives the previous voters and their copy count, and `slots=0-99,200-300` overrides the even share |
+//! | `node 1 state=replica offset=90 ...` | a node. `state` resets its report to match the last configuration, and later fields override that |
+//! | `node 1 machine=m1 renewed=yes` | its host, and that it was stopped deliberately and has not been ready since. `isolated=yes`: a master without a lease |
+//! | `shard 1 new=yes settling=yes` | the volumes were created for this workload; the provider has not yet acted on the latest workload |
+//! | `node 1 port=7001` | its address. `report=none`: it has restarted and not responded yet |
+//! | `node 1 link=connecting unfed=2500` | its replication link, and the milliseconds since it last received data. `version=2`: its release |
+//! | `node 1 disk=full` | it cannot write data to disk. `disk=dead`: it cannot even persist a promise |
+//! | `node 0 memory=100:110:150` | data size, total memory usage and `maxmemory`, in megabytes |
+//! | `node 0 loads=100-199:80,5000:20` | the size of slot ranges in megabytes. `commands=`: their commands per second |
+//! | `spec source=old:6379` | the external source. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=...` sets the master's progress |
+//! | `node 0 export=following`, `export=h1` | the master has sent all keys of the requested slots, or has paused writes to them with the ID `h1`. `import=h1`: all writes before that pause have arrived. `import=lost`: the import has failed |
+//! | `groups ...` | key groups; see `groups.rs` |
+//! | `gone 1` | removes the node |
+//! | `apply` | the responsive nodes execute the last plan |
 //! | `show status` | the next output is the status instead of the plan |
 //!
-//! A node is called by its ordinal; one that came back blank under another id by its ordinal and a letter: `1b`.
+//! Nodes are named by ordinal. A node that came back empty with a new ID gets a letter suffix, as in `1b`.
 
 use std::collections::BTreeMap;
 
@@ -142,7 +142,7 @@ fn acknowledge(text: &str) -> Acknowledge {
     }
 }
 
-/// `ordinal:0`, `zone:eu` or, with the milliseconds after which masters are brought back, `zone:eu:60000`.
+/// Parses `ordinal:0`, `zone:eu`, or `zone:eu:60000` with a failback delay in milliseconds.
 fn preferred(text: &str) -> Option<Preferred> {
     let mut words = text.split(':');
     let home = match (words.next()?, words.next()?) {
@@ -152,7 +152,7 @@ fn preferred(text: &str) -> Option<Preferred> {
     Some(Preferred { home, failback_ms: words.next().map(number) })
 }
 
-/// One server, or `old:1@0-99,old:2@100-16383`: the masters of a cluster.
+/// Parses a single server, or the masters of a cluster as in `old:1@0-99,old:2@100-16383`.
 fn sources(text: &str) -> Option<Sources> {
     let master = |text: &str| {
         let (address, slots) = text.split_once('@')?;
@@ -213,7 +213,7 @@ impl Scene {
         text + &self.then()
     }
 
-    /// What follows when all who are asked have agreed to a change.
+    /// Formats the step that follows once all nodes have agreed to a change.
     fn then(&self) -> String {
         let mut agreed = self.clone();
         if !agreed.agree() {
@@ -225,7 +225,7 @@ impl Scene {
         plan.shards.iter().filter_map(show::accept).map(|text| format!("  then {text}\n")).collect()
     }
 
-    /// The nodes agree to the changes that the last plan asks them to agree to; false if there are none.
+    /// Makes the nodes agree to the changes proposed by the last plan. Returns false if there are none.
     fn agree(&mut self) -> bool {
         let steps: Vec<_> = self.plan.iter().flat_map(|plan| &plan.shards).map(|s| s.step.clone()).collect();
         let asks =
@@ -493,7 +493,7 @@ impl Scene {
         }
     }
 
-    /// The target's master asks the source's, which begins to send.
+    /// Starts an import on the target's master and the matching export on the source's.
     fn import(&mut self, master: NodeId, from: u16, slots: SlotSet) {
         let Some(target) = self.report_of(master) else { return };
         let to = target.shard;
@@ -572,7 +572,7 @@ fn report(node: &NodeObserved, shard: u16, state: &str, config: Option<&ShardCon
     }
 }
 
-/// What slots take, such as `100-199:80,5000:20`; `none` if nobody says.
+/// Parses slot loads such as `100-199:80,5000:20`. `none` means not reported.
 fn loads(text: &str, unit: u64) -> Option<SlotLoads> {
     let parts = text.split(',').filter_map(|part| part.split_once(':'));
     let parts: Vec<(SlotSet, u64)> = parts
@@ -664,7 +664,7 @@ fn set_report(
         ("problem", _) => {
             report.source.get_or_insert_default().problem = (value != "none").then(|| value.into());
         }
-        // What it thinks of another one: NODE:down, NODE:ended and so on, or NODE:ok.
+        // The node's view of a peer: NODE:ok, NODE:down, NODE:ended and so on.
         ("thinks", _) => {
             let (node, what) = value.split_once(':').expect("NODE:OPINION");
             let id = id(shard, node);

@@ -1,4 +1,4 @@
-//! Plans and status as a case writes them.
+//! Formats plans and statuses for test case output.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
 
-/// What a case calls the node.
+/// The node's name in test cases.
 fn token(id: NodeId) -> String {
     let hex = id.to_string();
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
@@ -82,7 +82,7 @@ pub fn plan(plan: &Plan) -> String {
     text
 }
 
-/// The config that a shard's step brings, if it does.
+/// Formats the shard's step if it installs a configuration.
 pub fn accept(shard: &ShardPlan) -> Option<String> {
     match &shard.step {
         Step::Do(step @ Action::Accept { .. }, _) => Some(action(step)),

@@ -1,7 +1,8 @@
-//! An archive by seed: the real recorder and retention, beside shards that write, fail over, move slots and lose their data, while the
-//! process that records is killed.
+//! Seeded backup simulation. The real recorder and retention logic run against shards that write, fail over,
+//! migrate slots and lose data, while the archiver is killed at random.
 //!
-//! Every moment that is promised must restore to what the cluster held at its mark, and to no write that a failover discarded (P).
+//! Every advertised recovery point must restore exactly the data that the cluster had at its mark, and no
+//! write that a failover discarded (P).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ const SHARDS: usize = 3;
 const NODES: usize = 3;
 /// Each key has slots of its own.
 const KEYS: u8 = 6;
-/// The bytes of a write: its key, and a value that no other write has. The value 0 deletes the key.
+/// Size of an encoded write: a key and a unique value. The value 0 deletes the key.
 const WRITE: usize = 3;
 const RETENTION_MS: u64 = 150;
 
@@ -39,7 +40,7 @@ fn slots(keys: impl Iterator<Item = u8>) -> SlotSet {
 struct Shard {
     head: Head,
     stream: Vec<u8>,
-    /// How much of it each replica has.
+    /// Each replica's offset.
     replicas: [usize; NODES - 1],
     keys: BTreeSet<u8>,
 }
@@ -60,7 +61,7 @@ impl Shard {
     }
 }
 
-/// The key that moves, its source and target, and how many steps were taken.
+/// A migration: the key, its source and target, and the number of steps completed.
 struct Move(u8, usize, usize, u8);
 
 #[derive(Default)]
@@ -70,13 +71,13 @@ struct Store {
     backups: Vec<Manifest>,
 }
 
-/// What the process that records loses when it is killed.
+/// The archiver's in-memory state, which is lost when it is killed.
 #[derive(Default)]
 struct Process {
     recorder: Recorder,
     snapshots: BTreeMap<u16, (Begun, Data)>,
     sealed: Option<(Index, Vec<Vec<u8>>)>,
-    /// The first segment of the backup that is being made.
+    /// The first segment of the backup in progress.
     backup: Option<u64>,
 }
 
@@ -89,9 +90,9 @@ struct World {
     store: Store,
     /// What the cluster held at each mark, and the history and offset of each shard then.
     truth: BTreeMap<u64, (Data, Vec<(u16, Mark)>)>,
-    /// The histories whose tails a failover has discarded, and from where on.
+    /// The replication IDs whose tail was discarded by a failover, with the offset of the cut.
     discarded: BTreeMap<String, u64>,
-    /// The times of the moments that the store has had.
+    /// The segment of every recovery point ever stored, keyed by time.
     moments: BTreeMap<u64, u64>,
 }
 
@@ -148,14 +149,14 @@ impl World {
         *replica = stream.len().min(*replica + WRITE * self.random.usize(1..8));
     }
 
-    /// The replica with the newest data leads.
+    /// Promotes the replica with the newest data.
     fn fail_over(&mut self, shard: usize) {
         let kept = self.shards[shard].replicas.into_iter().max().unwrap_or(0);
         self.discarded.insert(self.shards[shard].head.replid.clone(), kept as u64);
         self.go_on_from(shard, kept);
     }
 
-    /// The shard starts again from old files. What it had confirmed stays restorable.
+    /// Restarts the shard from old files. Data that it had confirmed must remain restorable.
     fn lose_data(&mut self, shard: usize) {
         let kept = WRITE * self.random.usize(..=self.shards[shard].stream.len() / WRITE);
         self.go_on_from(shard, kept);
@@ -192,13 +193,13 @@ impl World {
         let confirmed = confirmed(NODES, end, replicas.map(|offset| offset as u64).to_vec(), 0);
         let head = Head { end, confirmed, ..head.clone() };
         let (replid, offset, _) = recorder.position(index as u16).unwrap_or_default();
-        // An answer can end within a write.
+        // A reply may end in the middle of a write.
         let until =
             if head.continues(replid, offset) { confirmed.min(offset + self.random.u64(1..40)) } else { 0 };
         recorder.read(index as u16, head, stream.get(offset as usize..until as usize).unwrap_or_default());
     }
 
-    /// Clients wait meanwhile, but the operator does not.
+    /// Marks all shards. Client writes are paused in the meantime, but slot migration continues.
     fn mark(&mut self) {
         let mut marks = Vec::new();
         for index in 0..SHARDS {
@@ -216,7 +217,7 @@ impl World {
         self.truth.insert(self.now, (data, marks));
     }
 
-    /// Begins a snapshot at any node, or ends one.
+    /// Starts a snapshot on a random node, or finishes the running one.
     fn snapshot(&mut self, index: usize) {
         let (Process { recorder, snapshots, .. }, shard) = (&mut self.process, index as u16);
         if let Some((begun, data)) = snapshots.remove(&shard) {
@@ -273,7 +274,7 @@ impl World {
         }
     }
 
-    /// Restores a moment from the store alone.
+    /// Restores a recovery point using only the store, and verifies the result.
     fn check(&self, time_ms: u64, last: u64) {
         let segment = |number| self.store.segments.get(&number).expect("a promised segment is gone");
         let moment =
@@ -306,7 +307,7 @@ impl World {
     }
 }
 
-/// Lives through the world with this seed.
+/// Runs the simulation with this seed.
 pub fn run(seed: u64) {
     let mut world = World::new(seed);
     (0..500).for_each(|_| world.step(true));

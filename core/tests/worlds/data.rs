@@ -1,4 +1,4 @@
-//! What a node holds: keys in slots, and the stream of all that was done to them.
+//! A simulated node's data: its keys and its replication stream.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use kv_core::id::Epoch;
 use kv_core::load::SlotLoads;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 
-/// Slots that have keys, so many that each batch of slots that move has some.
+/// Number of slots that contain keys. Enough for every migration batch to include some.
 const OCCUPIED: u32 = 32;
 
-/// A key. No name is used twice, so that it says which write made it.
+/// A key. IDs are never reused, so each key identifies the write that created it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub slot: Slot,
@@ -22,7 +22,7 @@ impl Key {
         Self { slot, id }
     }
 
-    /// The first and the last one that a slot may have.
+    /// The range of all possible keys in a slot.
     pub fn all_of(slot: Slot) -> std::ops::RangeInclusive<Self> {
         Self { slot, id: 0 }..=Self { slot, id: u32::MAX }
     }
@@ -33,7 +33,7 @@ pub fn occupied_slots() -> impl Iterator<Item = Slot> {
     (0..OCCUPIED).map(|n| n as Slot * (SLOT_COUNT / OCCUPIED as Slot) + 100)
 }
 
-/// What slots take: those with keys more than others, and not all the same.
+/// Simulated slot sizes. Slots with keys are larger than the others, by varying amounts.
 pub fn loads(slots: &SlotSet) -> SlotLoads {
     let mut bytes = vec![0; usize::from(SLOT_COUNT)];
     for (slot, n) in occupied_slots().zip((0..4).cycle()).filter(|(slot, _)| slots.contains(*slot)) {
@@ -42,15 +42,15 @@ pub fn loads(slots: &SlotSet) -> SlotLoads {
     SlotLoads::new(|slot| bytes[usize::from(slot)])
 }
 
-/// What stands in a node's stream.
+/// An entry in a node's replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// The key is there from now on, up to this time; 0: for ever.
+    /// Sets the key with this expiry time; 0 means no expiry.
     Put(Key, u64),
-    /// The key does not expire any more.
+    /// Removes the key's TTL.
     Persist(Key),
     Delete(Key),
-    /// A master's epoch begins.
+    /// Marks the start of an epoch.
     Barrier(Epoch),
 }
 
@@ -63,7 +63,7 @@ impl Entry {
     }
 }
 
-/// A node's stream, and the keys that it amounts to with the time when each expires.
+/// A node's stream, and the resulting keys with their expiry times.
 #[derive(Clone, Debug, Default)]
 pub struct Data {
     pub log: Vec<Entry>,
@@ -82,7 +82,7 @@ impl Data {
         self.log.push(entry);
     }
 
-    /// Forgets what came after the first `len` entries.
+    /// Truncates the stream to `len` entries.
     pub fn cut(&mut self, len: usize) {
         if len < self.log.len() {
             let mut log = std::mem::take(&mut self.log);

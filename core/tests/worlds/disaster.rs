@@ -1,4 +1,4 @@
-//! Disasters: of a shard one node is left, and the user gives up the others.
+//! Disaster scenarios: only one node of a shard survives, and the user forces a failover.
 
 use kv_core::control::DataState;
 use kv_core::id::NodeId;
@@ -9,7 +9,7 @@ use crate::node::{Node, Place};
 use crate::world::{World, say};
 
 impl World {
-    /// All nodes of a shard but one are lost for good, with their volumes.
+    /// Destroys all but one of a shard's nodes, along with their volumes.
     pub fn devastate(&mut self) {
         let survivor = self.rng.usize(0..self.nodes.len().max(1));
         let Some(node) = self.nodes.get(survivor).filter(|node| self.could_lead(node)) else { return };
@@ -24,7 +24,8 @@ impl World {
         self.ledger.forget();
     }
 
-    /// Whether it could go on alone: it has data, and is a voter. It may be behind, and not know who led last.
+    /// Whether the node could continue alone, as a voter with data. It may be behind and unaware of the
+    /// latest master.
     fn could_lead(&self, node: &Node) -> bool {
         let of_shard = self.nodes.iter().filter(|other| other.shard == node.shard);
         let newest = of_shard.filter_map(|other| other.config.as_ref()).max_by_key(|config| config.epoch);
@@ -32,13 +33,13 @@ impl World {
         votes && node.running && !node.full && node.worth >= DataState::Restored
     }
 
-    /// The user reads that a shard has no quorum, and knows that it cannot have one any more.
+    /// Simulates a user who forces a failover after seeing that a shard has permanently lost its quorum.
     pub fn give_up(&mut self, shard: &ShardPlan) {
         let Step::Wait(Reason::NoQuorum { .. }) = shard.step else { return };
         let Some(config) = shard.config.as_ref().filter(|_| self.climate.disasters) else { return };
         let lives_on = |node: &Node| node.shard == shard.index && node.epoch() > config.epoch;
         if self.nodes.iter().any(lives_on) {
-            // The user makes sure that it does not.
+            // The user first checks that no node with a newer epoch survives.
             return;
         }
         let exists = |id: &&NodeId| self.index(**id).is_some();

@@ -1,4 +1,4 @@
-//! What clients were told, and the rules that it is held against.
+//! Records what was acknowledged to clients, and checks the resulting guarantees.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,33 +7,32 @@ use kv_core::id::Epoch;
 use crate::data::{Entry, Key};
 use crate::node::Waiting;
 
-/// How many of the keys that were written last are read.
+/// Number of recently written keys that clients read back.
 const RECENT: usize = 3;
 
-/// What was acknowledged.
+/// The acknowledgements that clients have received.
 #[derive(Default)]
 pub struct Ledger {
     pub acked: u64,
     /// How many reads were answered.
     pub answered: u64,
-    /// The keys of the last promises.
+    /// The keys of the most recent guaranteed writes.
     recent: VecDeque<Key>,
-    /// The newest epoch of each shard that a write was acknowledged under.
+    /// For each shard, the newest epoch in which a write was acknowledged.
     newest: BTreeMap<u16, Epoch>,
-    /// Keys of which it was promised that they are there, or that they are not; `None`: nobody knows, as a write has no
-    /// answer yet.
+    /// Whether each key is guaranteed to exist or to be absent. `None` while a write to it is unacknowledged.
     promised: BTreeMap<Key, Option<bool>>,
 }
 
 impl Ledger {
-    /// A client asks for a write.
+    /// Records that a client has sent a write.
     pub fn begin(&mut self, entry: Entry) {
         if let Entry::Delete(key) = entry {
             self.promised.insert(key, None);
         }
     }
 
-    /// A client is told that its write was carried out, by a shard's master under this epoch.
+    /// Records that a shard's master acknowledged a write in this epoch.
     pub fn acknowledge(
         &mut self,
         shard: u16,
@@ -60,22 +59,23 @@ impl Ledger {
         Ok(())
     }
 
-    /// The keys of the last promises that still hold, and whether each must be there.
+    /// The recently written keys whose guarantees still apply, and whether each must exist.
     pub fn last_promises(&self) -> impl Iterator<Item = (Key, bool)> {
         self.recent.iter().filter_map(|key| Some((*key, (*self.promised.get(key)?)?)))
     }
 
-    /// A shard was taken away. If there is one of this index again, its epochs begin anew.
+    /// Records that a shard was removed. If it is recreated, its epochs start over.
     pub fn end_shard(&mut self, shard: u16) {
         self.newest.remove(&shard);
     }
 
-    /// A user who chose Async takes the loss of a master for the loss of what it had not sent. What has no answer yet has none still.
+    /// Drops all guarantees when data loss is expected, such as after losing a master under Async.
+    /// Unacknowledged writes remain undecided.
     pub fn forget(&mut self) {
         self.promised.retain(|_, there| there.is_none());
     }
 
-    /// The first promise that was broken; `is_there`: whether a key is.
+    /// Describes the first violated guarantee. `is_there` returns whether a key exists.
     pub fn broken(&self, is_there: impl Fn(Key) -> bool) -> Option<String> {
         let broken = |(key, there): (&Key, &Option<bool>)| match there {
             Some(there) => is_there(*key) != *there,

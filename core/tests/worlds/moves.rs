@@ -1,4 +1,4 @@
-//! A node's part in moves of slots, as `node-image/src/server/shard/moves` has it.
+//! Simulates the node side of slot migration, mirroring `node-image/src/server/shard/moves`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,24 +12,24 @@ use kv_core::slot::{Slot, SlotSet};
 use crate::data::{Entry, Key, occupied_slots};
 use crate::node::Node;
 
-/// Keys that are copied or deleted in one go.
+/// Number of keys copied or deleted per step.
 const SLICE: usize = 3;
 
-/// So little waits to be sent that writes can be held for it.
+/// The number of pending entries that is small enough to pause writes.
 const LITTLE: usize = 4;
 
-/// A failed import is begun anew after this, in milliseconds.
+/// Delay before a failed import is retried, in milliseconds.
 const RETRY: u64 = 500;
 
-/// What a source sends.
+/// A message from the source to the target.
 #[derive(Clone, Debug)]
 pub enum Sent {
     Entry(Entry),
-    /// All that was written before the hold of this id has been sent.
+    /// All writes that precede the write pause with this ID have been sent.
     Mark(String),
 }
 
-/// Which import an export feeds: the node, and the import's number there.
+/// Identifies an import by its target node and its sequence number on that node.
 pub type Feed = (NodeId, u64);
 
 #[derive(Clone, Debug)]
@@ -39,9 +39,9 @@ pub struct Export {
     slots: SlotSet,
     /// The certificate's id, if the slots were given away already.
     given: Option<String>,
-    /// Slots of which every key was sent.
+    /// Slots that have been sent completely.
     done: BTreeSet<Slot>,
-    /// The slots that are to be sent, and what is known of the first if it was begun.
+    /// The slots left to send. `begun` tracks the progress of the first.
     next: VecDeque<Slot>,
     begun: Option<Begun>,
     hold: Option<(String, u64)>,
@@ -53,7 +53,7 @@ pub struct Export {
 struct Begun {
     last: Option<Key>,
     scanned: bool,
-    /// Keys that changed meanwhile, and are to be sent once more.
+    /// Keys that changed during the scan and must be sent again.
     changed: BTreeSet<Key>,
 }
 
@@ -64,7 +64,7 @@ pub struct Import {
     pub source: NodeId,
     slots: SlotSet,
     pub stage: Stage,
-    /// What is on its way.
+    /// Messages in transit.
     pub arriving: VecDeque<Sent>,
     complete: Option<Completion>,
     error: Option<(String, u64)>,
@@ -72,7 +72,7 @@ pub struct Import {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// What there is of the slots from before is deleted first.
+    /// Deleting leftover keys in the slots before importing.
     Clearing,
     Connecting,
     Streaming,
@@ -84,7 +84,7 @@ pub struct Moves {
     pub export: Option<Export>,
     pub import: Option<Import>,
     imports: u64,
-    /// Slots of imports that were given up, of which keys may be left.
+    /// Slots of cancelled imports, which may have leftover keys.
     given_up: SlotSet,
 }
 
@@ -97,7 +97,8 @@ impl Export {
         self.is_of(transfer) && self.hold.as_ref().is_some_and(|(id, _)| *id == transfer.id)
     }
 
-    /// What was done to a key: passed on, remembered, or left out as it is still to be sent.
+    /// Handles a write during the export: forwards it, marks the key for resending, or skips it if its slot
+    /// has not been sent yet.
     fn pass(&mut self, entry: Entry) {
         let Some(key) = entry.key().filter(|key| self.slots.contains(key.slot) && self.given.is_none())
         else {
@@ -119,12 +120,12 @@ impl Import {
 }
 
 impl Node {
-    /// Whether this node may add to its shard's stream.
+    /// Whether this node may append to its shard's stream.
     pub fn may_originate(&self, now: u64) -> bool {
         self.state() == NodeState::Master && self.paused_until <= now
     }
 
-    /// Whether a client's write to a slot is carried out here.
+    /// Whether this node accepts client writes to `slot`.
     pub fn takes_writes(&self, slot: Slot) -> bool {
         let held = |export: &Export| export.hold.is_some() && export.slots.contains(slot);
         self.state() == NodeState::Master
@@ -133,7 +134,7 @@ impl Node {
             && !self.moves.export.as_ref().is_some_and(held)
     }
 
-    /// Adds to the stream; who exports the key's slot passes it on.
+    /// Appends an entry to the stream, and forwards it if its slot is being exported.
     pub fn write(&mut self, entry: Entry) {
         self.data.push(entry);
         if let Some(export) = &mut self.moves.export {
@@ -141,7 +142,7 @@ impl Node {
         }
     }
 
-    /// `KV EXPORT`. Returns whether it begins.
+    /// Handles `KV EXPORT`. Returns whether the export started.
     pub fn begin_export(&mut self, feeds: Feed, to: u16, slots: &SlotSet) -> bool {
         let Some(config) = self.config.as_ref().filter(|_| self.state() == NodeState::Master) else {
             return false;
@@ -260,7 +261,7 @@ impl Node {
         }
     }
 
-    /// Takes what has arrived.
+    /// Applies up to `most` received messages.
     fn take_arrived(&mut self, now: u64, most: usize) {
         for _ in 0..most {
             if !self.may_originate(now) {
@@ -277,7 +278,7 @@ impl Node {
         }
     }
 
-    /// After a change of role, config or map: ends what is no business of this node any more.
+    /// Stops imports and exports that no longer apply after a role, configuration or map change.
     pub fn settle_moves(&mut self, now: u64) {
         let serves = self.state() == NodeState::Master;
         let config = self.config.as_ref().filter(|_| serves);
@@ -299,12 +300,12 @@ impl Node {
         }
     }
 
-    /// What a node does about moves, again and again.
+    /// Performs the node's periodic migration work.
     pub fn tend_moves(&mut self, now: u64, most: usize) {
         self.settle_moves(now);
         self.copy_slots(now);
         if let Some(export) = &mut self.moves.export {
-            // After the certificate it is the other shard that is waited for.
+            // After the handover, the pause no longer times out, because it is waiting for the target.
             let own = self.config.as_ref().is_some_and(|config| config.slots.is_superset(&export.slots));
             export.hold.take_if(|(_, until)| own && *until <= now);
         }
@@ -335,7 +336,7 @@ impl Node {
         !keys.is_empty()
     }
 
-    /// A master deletes what has expired, but for what is still coming in.
+    /// On a master, deletes expired keys except in slots that are being imported.
     pub fn expire(&mut self, now: u64) {
         if self.may_originate(now) {
             let staged = self.moves.import.as_ref().map(|import| import.slots.clone()).unwrap_or_default();
@@ -369,7 +370,7 @@ impl Node {
         })
     }
 
-    /// What it would ask a source for.
+    /// The arguments of the export request for the current import.
     pub fn wants(&self) -> Option<(Feed, u16, SlotSet)> {
         let import = self.moves.import.as_ref()?;
         Some(((self.id, import.number), self.shard, import.slots.clone()))

@@ -1,4 +1,4 @@
-//! Connections between masters of different shards, by which slots move.
+//! Simulates the connections between source and target masters during slot migration.
 
 use crate::moves::Stage;
 use crate::world::World;
@@ -40,7 +40,8 @@ impl World {
         }
     }
 
-    /// Some of what a source has sent gets across. What is on its way arrives also when the source is gone.
+    /// Delivers some of the source's pending messages. Messages already in transit arrive even if the source
+    /// is gone.
     fn transport(&mut self, i: usize, source: Option<usize>, number: u64) {
         let feeds = (self.nodes[i].id, number);
         let feeding = |world: &Self, j: &usize| {
@@ -58,7 +59,7 @@ impl World {
                 let most = most.min(export.pending.len());
                 import.arriving.extend(export.pending.drain(..most));
             }
-            // It says nothing for too long.
+            // The connection times out.
             Some(_) if self.one_in(60) => self.nodes[i].fail_import("the source is silent", now),
             Some(_) => {}
             None => {
@@ -70,7 +71,7 @@ impl World {
         }
     }
 
-    /// A source notices, sooner or later, that nobody takes what it sends.
+    /// Eventually closes exports whose target is no longer reading.
     fn close_exports(&mut self) {
         for j in 0..self.nodes.len() {
             let Some(export) = &self.nodes[j].moves.export else { continue };

@@ -1,4 +1,4 @@
-//! Nodes that have not heard their master for long plan as an operator would.
+//! Simulates nodes that run the planner themselves after losing contact with their master.
 
 use kv_core::control::NodeState;
 use kv_core::plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, succeed};

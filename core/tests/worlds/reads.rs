@@ -1,5 +1,5 @@
-//! Reads under SemiSync and Quorum. Clients ask every node that takes itself for the master about the keys that were written last.
-//! A read must show each write that was acknowledged before it began.
+//! Checks reads under SemiSync and Quorum. Clients read recently written keys from every node that believes
+//! it is the master. A read must reflect every write acknowledged before it started.
 
 use kv_core::control::NodeState;
 use kv_core::slot::Slot;
@@ -8,13 +8,13 @@ use crate::data::Key;
 use crate::node::Node;
 use crate::world::World;
 
-/// A read whose reply waits.
+/// A read whose reply is being held.
 #[derive(Clone, Copy, Debug)]
 pub struct Read {
     key: Key,
     /// Whether the reply contradicts a write that was acknowledged before the read began.
     is_stale: bool,
-    /// The history and the length of the stream when the reply was computed.
+    /// The replication ID and offset when the reply was computed.
     replid: u64,
     offset: usize,
     since: u64,
@@ -26,12 +26,14 @@ impl Node {
         self.config.as_ref()?.acknowledge.timeout_ms().filter(|_| self.state() == NodeState::Master)
     }
 
-    /// Reads go on while the writes to a slot are held, until it is given away.
+    /// Whether this node serves reads for `slot`. Reads continue during a write pause, until the slot is
+    /// handed over.
     fn takes_reads(&self, slot: Slot) -> bool {
         self.owners.owner(slot) == Some(self.shard) && !self.owners.between().contains(slot)
     }
 
-    /// The reads whose replies leave now. Those that have waited too long, or since an earlier term as master, get an error.
+    /// Returns the reads whose replies can be sent now. Reads that have timed out or date from an earlier
+    /// term as master fail.
     fn answer_reads(&mut self, now: u64) -> Vec<Read> {
         let (timeout_ms, replid) = (self.read_timeout_ms().unwrap_or(0), self.replid);
         self.reads.retain(|read| read.replid == replid && now - read.since < timeout_ms);

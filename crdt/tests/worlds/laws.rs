@@ -1,4 +1,5 @@
-//! The laws of merging, on states that random writes and merges lead to. `SEED` chooses other ones.
+//! Checks the algebraic laws of merging on states produced by random writes and merges. Set `SEED` to vary
+//! them.
 
 use fastrand::Rng;
 use kv_crdt::{Admission, Amount, Clock, Context, Kind, Missing, Place, Register, SlotCopy, Update, Wire};

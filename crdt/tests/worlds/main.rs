@@ -1,10 +1,12 @@
-//! Two to five active-active sites by seed, with partitions, wrong clocks, failovers that lose writes, moves of slots, expiry, eviction, and sites
-//! that come and go. After each change, a master must show what the oracle computes from the writes that it has. In the end all sites
-//! must have every write that any of them held, and the same atoms but for evicted ones.
+//! Seeded simulation of two to five active-active sites, with network partitions, clock skew, lossy
+//! failovers, slot migration, expiry, eviction, and sites joining and leaving. After each change, a master's
+//! data must match what the oracle computes from the writes that it has. At the end, all sites must have
+//! every write that any of them held, and the same atoms apart from evicted ones.
 //!
-//! `WORLD=7 cargo test -p kv-crdt --test worlds every_world` replays one world, `SEEDS=1000000` tries that many, `FROM=20000` begins there.
+//! Each seed is one "world". `WORLD=7 cargo test -p kv-crdt --test worlds every_world` replays one,
+//! `SEEDS=1000000` sets the number of seeds, and `FROM=20000` sets the first seed.
 
-// A world that is not as it should be ends the test, wherever that is found.
+// Helper functions may panic too, since any violation should fail the test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod laws;

@@ -1,4 +1,4 @@
-//! A master that is no more than the rules: a map of registers.
+//! A minimal reference master: a map of registers that implements only the merge rules.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ impl Writer<'_> {
         self.delta.changes.push(change);
     }
 
-    /// Removes all but one kind and the time to live, or just all.
+    /// Removes everything except the `spared` kind and the TTL. If `spared` is `None`, removes everything.
     fn clear(&mut self, spared: Option<Kind>) {
         let mut seen = if spared.is_none() { self.evicted.clone() } else { Context::default() };
         for (place, register) in self.places {
@@ -99,12 +99,12 @@ impl Model {
         self.kind(key).is_none() || (1..now).contains(&self.expire_at(key))
     }
 
-    /// The whole value that an edit begins with.
+    /// The whole value that an edit would apply to.
     fn base(&self, key: Key) -> Option<&Atom<'static>> {
         if let Some(Shown::Atom(atom)) = self.shown(key, &Place::WHOLE) { Some(atom) } else { None }
     }
 
-    /// Applies the write that `build` makes, unless that is empty.
+    /// Applies the write produced by `build`, unless it is empty.
     fn emit(&mut self, key: Key, now: u64, out: &mut Updates, build: impl FnOnce(&mut Writer<'_>)) {
         let (mut last, origin) = (None, self.origin);
         let mut next = || *last.insert(self.clock.next(origin, now));
@@ -132,7 +132,7 @@ impl Model {
         *own = context;
     }
 
-    /// Evicts whatever a key has.
+    /// Evicts a key regardless of its type.
     fn drop_key(&mut self, key: Key) -> Updates {
         let atoms = self.keys[key].values().flat_map(Register::atoms).filter(|atom| atom.reset().is_none());
         let update = Update::Eviction(slot_of(key), 0, atoms.map(|atom| atom.dot).collect()).encode();
@@ -147,7 +147,7 @@ impl Model {
     }
 }
 
-/// An update that is no write.
+/// Builds a site-local update, which has no span.
 fn patch(key: Key, place: &Place<'_>, removes: Option<Dot>, adds: Option<&Atom<'_>>) -> (Key, Vec<u8>) {
     let mut delta = empty(key);
     let (removes, adds) = (removes.into_iter().collect(), adds.into_iter().cloned().collect());
@@ -186,10 +186,10 @@ impl Master for Model {
             Command::Remove(..) if self.view(key).is_some_and(is_last) => None,
             _ => spared,
         };
-        // The edit of a list must be the only delta of its command, as it may find a site behind.
+        // A list edit must be its command's only delta, because a receiving site may turn out to be behind.
         let base = self.base(key).filter(|_| spared.is_some() && matches!(command, Command::Push(_)));
         let base = base.map(|base| base.dot);
-        // A `SET` is one delta, too: nothing but its value tells of what it has replaced.
+        // A `SET` is also a single delta, because its value is the only evidence of what it replaced.
         if base.is_none() && !matches!(command, Command::Set(..)) {
             self.emit(key, now, &mut out, |writer| writer.clear(spared));
         }

@@ -77,7 +77,7 @@ impl Follower {
         run.width = (2 * widest).clamp(WIDTHS.0, WIDTHS.1);
         if run.behind.iter().all(SlotSet::is_empty) {
             tracing::info!(
-                "sites: merged {} slots from {}",
+                "sites: {} slots from {} were merged",
                 std::mem::take(&mut run.merged),
                 self.source.name()
             );

@@ -58,7 +58,10 @@ fn in_the_way(keys: &BTreeMap<String, u64>) -> String {
     let total: u64 = keys.values().sum();
     let each: Vec<_> = keys.iter().map(|(prefix, count)| format!("{count} with prefix {prefix:?}")).collect();
     let are = if total == 1 { "key is" } else { "keys are" };
-    format!("{total} {are} not on the shard that owns the new slot ({})", some(&each))
+    format!(
+        "{total} {are} in the way, because the change would require a move to another shard ({})",
+        some(&each)
+    )
 }
 
 /// Formats the first few items of a list.

@@ -1,4 +1,4 @@
-//! What happens to sites and links.
+//! Fault injection for sites and links.
 
 use kv_core::slot::Slot;
 
@@ -25,7 +25,8 @@ impl<M: Master> World<M> {
         match self.mix.faults[self.random.usize(..self.mix.faults.len())] {
             0 => self.partition(site),
             1 => {
-                // Mostly the last writes are lost. But a shard may also start from an old file, or empty.
+                // Usually only the last few writes are lost, but a shard may also restart empty or from an
+                // old file.
                 let lost =
                     [0, self.random.usize(1..4), self.random.usize(1..4), self.random.usize(..=len), len];
                 let lost = lost[self.random.usize(..lost.len())];
@@ -44,7 +45,7 @@ impl<M: Master> World<M> {
         }
     }
 
-    /// Cuts a site off, or any links in one direction, or heals all.
+    /// Isolates a site, cuts random one-way links, or heals all links.
     fn partition(&mut self, site: usize) {
         let shape = self.random.u8(..3);
         for link in &mut self.links {
@@ -59,7 +60,7 @@ impl<M: Master> World<M> {
         }
     }
 
-    /// Another node leads, which has so many entries of the stream.
+    /// Fails over to a node that has only the first `kept` entries of the stream.
     fn fail_over(&mut self, site: usize, shard: usize, kept: usize) {
         self.tell(format_args!("site {site}: shard {shard} fails over with {kept} entries"));
         self.count(Event::Failover);
@@ -111,7 +112,7 @@ impl<M: Master> World<M> {
         self.purge(site, from, slot);
     }
 
-    /// A site is removed with all that only it has, or an empty one is added.
+    /// Removes a site along with its unreplicated writes, or adds an empty site.
     fn leave_or_join(&mut self, site: usize) {
         let is_member = self.sites[site].is_member;
         if is_member && self.sites.iter().filter(|site| site.is_member).count() <= 2 {

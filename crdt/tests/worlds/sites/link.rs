@@ -1,4 +1,5 @@
-//! The links: each site follows the stream of each shard of the others, and merges the slots that are behind.
+//! Simulated cross-site replication. Each site reads the stream of every peer shard, and merges slots that
+//! are behind.
 
 use std::rc::Rc;
 
@@ -21,7 +22,8 @@ pub struct Link {
     offset: usize,
     has_compared: bool,
     behind: [bool; SLOTS.len()],
-    /// A copy on its way, and the writes in it. It outlasts a run, which a master must bear.
+    /// A slot copy in transit, and the writes that it contains. It may arrive in a later run, which masters
+    /// must tolerate.
     copy: Option<(Vec<u8>, Writes)>,
 }
 
@@ -37,14 +39,14 @@ impl Link {
         links
     }
 
-    /// The link's process ends, and forgets what was behind.
+    /// Kills the replicator, which loses track of the slots that were behind.
     pub fn kill(&mut self) {
         self.terms.0 = u32::MAX;
     }
 }
 
 impl<M: Master> World<M> {
-    /// One link of a site goes on for a while.
+    /// Runs one of a site's links for a random number of steps.
     pub fn follow_some(&mut self, site: usize) {
         let first = self.links.partition_point(|link| link.site < site);
         let link = self.random.usize(first..self.links.partition_point(|link| link.site <= site));
@@ -87,7 +89,7 @@ impl<M: Master> World<M> {
         !link.is_cut && self.sites[link.site].is_member && self.sites[link.peer].is_member
     }
 
-    /// Reads at most so many entries, and returns whether there were any.
+    /// Reads up to `most` entries, and returns whether there were any.
     fn read(&mut self, at: usize, most: usize) -> bool {
         let link = &mut self.links[at];
         let (site, peer, shard) = (link.site, link.peer, link.shard);
@@ -118,7 +120,7 @@ impl<M: Master> World<M> {
         !offsets.is_empty()
     }
 
-    /// Gives a transaction to the master of its slot, and returns whether the slot is behind.
+    /// Sends a transaction to its slot's master, and returns whether the slot is behind.
     fn offer(&mut self, site: usize, slot: Slot, updates: &Rc<Updates>, write: Writes) -> bool {
         let shard = self.owner(site, slot);
         let lacked = self.has(site, shard, slot).evicted;
@@ -147,7 +149,7 @@ impl<M: Master> World<M> {
         is_behind
     }
 
-    /// Merges the copy that is on its way, or asks for one. Returns whether there was anything to do.
+    /// Merges the copy in transit, or requests one. Returns whether there was anything to do.
     fn catch_up(&mut self, at: usize) -> bool {
         let Link { site, peer, shard, .. } = self.links[at];
         if let Some((copy, writes)) = self.links[at].copy.take() {

@@ -27,12 +27,12 @@ pub const fn slot_of(key: Key) -> Slot {
 /// Encoded updates, each with its key.
 pub type Updates = Vec<(Key, Vec<u8>)>;
 
-/// A client's write. Elements are indices into [`ELEMENTS`]; that of a string is 0.
+/// A client write. Elements are indices into [`ELEMENTS`]; strings use index 0.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// `SET`, with the time of expiry or 0.
+    /// `SET`, with an expiry time or 0.
     Set(String, u64),
-    /// `RPUSH`, for the types that do not merge.
+    /// `RPUSH`, representing the non-mergeable types.
     Push(String),
     /// `HSET`, `SADD` or `ZADD`.
     Put(Kind, usize, String),
@@ -40,25 +40,26 @@ pub enum Command {
     Remove(Kind, usize),
     /// `INCRBY`, `HINCRBY` or `ZINCRBY`.
     Increment(Kind, usize, i64),
-    /// `PEXPIREAT`, or with 0 `PERSIST`.
+    /// `PEXPIREAT`, or `PERSIST` if the time is 0.
     Expire(u64),
     /// `DEL`.
     Delete,
 }
 
-/// What clients see of a key until it expires.
+/// A key as seen by clients until it expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View<V = Vec<u8>> {
     pub kind: Kind,
     pub is_list: bool,
     pub expire_at: u64,
-    /// By element. The items of a list are joined.
+    /// One value per element. List items are concatenated.
     pub values: [Option<V>; ELEMENTS.len()],
 }
 
-/// The data of a shard. What `write`, `evict`, `expire` and `forget` return is applied already.
+/// A shard's data under test. The updates returned by `write`, `evict`, `expire` and `forget` have already
+/// been applied.
 pub trait Master {
-    /// Without data. The seed decides its origins.
+    /// Creates an empty master whose origins are derived from `seed`.
     fn new(seed: u64) -> Self;
     fn view(&mut self, key: Key) -> Option<View>;
     fn context(&self, slot: Slot) -> Context;
@@ -66,22 +67,22 @@ pub trait Master {
     fn write(&mut self, key: Key, command: &Command, now: u64) -> Updates;
     /// Evicts a key, if its type allows that.
     fn evict(&mut self, key: Key) -> Updates;
-    /// Removes the keys that have expired, and removes or evicts times to live that have no key.
+    /// Removes expired keys, and removes or evicts orphaned TTLs.
     fn expire(&mut self, now: u64) -> Updates;
-    /// Removes the [spent](kv_crdt::Register::spent_resets) records of removals, and the tombstones from before that time.
+    /// Purges [spent](kv_crdt::Register::spent_resets) counter resets, and tombstones older than `before_ms`.
     fn forget(&mut self, now: u64, before_ms: u64) -> Updates;
     fn admit(&self, key: Key, update: &[u8]) -> Admission;
     fn apply(&mut self, key: Key, update: &[u8], now: u64);
-    /// An encoded [`SlotCopy`], unless `base` has it all.
+    /// Returns an encoded [`SlotCopy`], or `None` if `base` is already up to date.
     fn copy(&self, slot: Slot, base: Context) -> Option<Vec<u8>>;
-    /// The updates that merge a copy, if it fits and has news.
+    /// The updates that merge a copy. Empty if it is not applicable or contains nothing new.
     fn merge(&self, copy: &SlotCopy<'_>) -> Updates;
-    /// The updates that give a slot to another shard.
+    /// The updates that migrate a slot to another shard.
     fn send(&self, slot: Slot) -> Updates;
-    /// Removes a slot that is another shard's.
+    /// Deletes a slot that now belongs to another shard.
     fn purge(&mut self, slot: Slot, now: u64);
 
-    /// All atoms of a slot, by their dots.
+    /// All atoms of a slot, sorted by dot.
     fn atoms(&self, slot: Slot) -> Vec<Missing<'static>> {
         let Some(bytes) = self.copy(slot, Context::default()) else { return Vec::new() };
         let owned = |Missing { db, key, place, atom }: Missing<'_>| Missing {
@@ -105,7 +106,8 @@ pub fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Runs the worlds that the environment names, or else so many. `test` is what `cargo test` needs to replay one.
+/// Runs the seeds selected by environment variables, or `seeds` of them by default. `test` holds the
+/// `cargo test` arguments for replaying one.
 pub fn run_worlds<M: Master>(seeds: u64, test: &str) {
     if let Some(seed) = number("WORLD") {
         World::<M>::new(seed, true).run();

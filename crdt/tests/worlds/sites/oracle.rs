@@ -1,5 +1,6 @@
-//! What a site must show, from the clients' writes that it has. The oracle knows no atoms, contexts or runs: it keeps every write for
-//! ever, with the earlier ones that it has replaced, and adds up single increments. Of the rules it only takes the dot of each write.
+//! Computes a site's expected data from the client writes that it has. The oracle does not use atoms,
+//! contexts or runs: it keeps every write forever, along with the writes that it replaced, and sums
+//! individual increments. All that it takes from the implementation is each write's dot.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,14 +9,14 @@ use kv_crdt::{Dot, Kind};
 
 use super::{Command, ELEMENTS, KEYS, Key, View};
 
-/// Some writes of one slot, a bit for each.
+/// A bit set of one slot's writes.
 pub type Writes = u128;
 
 /// The writes that a site has.
 #[derive(Clone, Copy, Debug)]
 pub struct Has {
     pub all: Writes,
-    /// Those of them that some site has evicted, and that this one lacks though they still count.
+    /// The writes that are still live but are missing at this site because some site evicted them.
     pub evicted: Writes,
 }
 
@@ -34,7 +35,7 @@ enum Effect {
         is_list: bool,
         expire_at: u64,
     },
-    /// With the time to live that its site showed.
+    /// An increment, with the expiry time that the writing site saw.
     Increment(i64, u64),
     Expiry(u64),
     Removal,
@@ -46,7 +47,7 @@ struct Write {
     place: (Kind, usize),
     effect: Effect,
     dot: Dot,
-    /// What its site had, and what of that it has ended.
+    /// The writes that the writing site had. `ends` is the subset that this write superseded.
     past: Writes,
     ends: Writes,
 }
@@ -54,7 +55,7 @@ struct Write {
 #[derive(Debug)]
 pub enum Expected<'a> {
     Text(&'a str),
-    /// One number, unless a removal was forgotten beyond its bound.
+    /// An exact value, unless a counter reset was purged at the retention limit.
     Sum(RangeInclusive<i64>),
 }
 
@@ -63,18 +64,18 @@ pub enum Expected<'a> {
 pub struct Oracle {
     writes: Vec<Write>,
     of_key: [Writes; KEYS.len()],
-    /// The increments whose removal was older than the bound when a site forgot records.
+    /// The increments whose removal was past the retention limit when a site purged counter resets.
     beyond_bound: Writes,
-    /// What any site has evicted.
+    /// The writes that any site has evicted.
     evicted: Writes,
-    /// The writes that only removed records of removed increments.
+    /// The writes that only purged counter resets.
     sweeps: Vec<(Key, Dot)>,
-    /// The writes whose tombstones some site may have forgotten.
+    /// The writes whose tombstones some site may have purged.
     forgotten: Vec<Dot>,
 }
 
 impl Oracle {
-    /// How many more writes it can take.
+    /// How many more writes the oracle can record.
     pub fn room(&self) -> usize {
         Writes::BITS as usize - self.writes.len()
     }
@@ -92,14 +93,14 @@ impl Oracle {
         each(writes).map(|at| &self.writes[at])
     }
 
-    /// The writes to a key that still count at a site that `has` these.
+    /// The writes to a key that have not been superseded at a site with the writes `has`.
     fn live(&self, has: Writes, key: Key) -> Writes {
         let all = has & self.of_key[key];
         let ended = self.all(all).fold(0, |ended, write| ended | write.ends);
         self.those(all & !ended, |write| !matches!(write.effect, Effect::Removal))
     }
 
-    /// A site that has these writes evicts a key.
+    /// Records that a site with the writes `has` evicts a key.
     pub fn evict(&mut self, has: Has, key: Key) {
         let live = self.live(has.all, key) & !has.evicted;
         let may_go = |write: &Write| match &write.effect {
@@ -117,7 +118,7 @@ impl Oracle {
         self.all(self.evicted).any(|write| write.dot == dot)
     }
 
-    /// What a site has, by its writes and the dots of its atoms.
+    /// Derives a site's state from its writes and the dots of its atoms.
     pub fn has(&self, all: Writes, dots: impl FnOnce() -> Vec<Dot>) -> Has {
         if all & self.evicted == 0 {
             return Has { all, evicted: 0 };
@@ -156,7 +157,7 @@ impl Oracle {
         Some(Expected::Sum(least..=most))
     }
 
-    /// When a counter expires that has lost all writes of its time to live: once each writer expects it to be gone.
+    /// The expiry time of a counter with no surviving TTL write: the latest that any writer expected.
     fn expected_end(&self, live: Writes) -> u64 {
         let by_origin: BTreeMap<_, _> = self
             .all(live)
@@ -187,7 +188,7 @@ impl Oracle {
         self.view(has, key).filter(|view| view.expire_at == 0 || view.expire_at >= now)
     }
 
-    /// Whether a command succeeds, and writes.
+    /// Whether a command would succeed and modify data.
     pub fn has_effect(&self, has: Has, key: Key, command: &Command, now: u64) -> bool {
         let Some(view) = self.unexpired(has, key, now) else {
             return match command {
@@ -209,12 +210,12 @@ impl Oracle {
         }
     }
 
-    /// Whether nothing of a key is left that a client could see.
+    /// Whether the key is missing or expired, as seen by clients.
     pub fn is_over(&self, has: Has, key: Key, now: u64) -> bool {
         self.unexpired(has, key, now).is_none()
     }
 
-    /// Takes note of a command that [has an effect](Self::has_effect), and returns it.
+    /// Records a command that [has an effect](Self::has_effect), and returns its bit.
     pub fn write(&mut self, has: Has, key: Key, command: &Command, now: u64, dot: Dot) -> Writes {
         assert!(
             self.all(has.all).all(|seen| seen.dot < dot),
@@ -222,7 +223,7 @@ impl Oracle {
         );
         let (live, view) = (self.live(has.all, key), self.unexpired(has, key, now));
         let shown = view.as_ref().map(|view| view.kind);
-        // A write to a part of a key that is there does not reach what was evicted.
+        // A write to part of an existing key does not supersede evicted writes.
         let seen = if shown.is_some() { live & !has.evicted } else { live };
         let hidden =
             self.those(seen, |it| shown.is_none_or(|kind| ![kind, Kind::Expiry].contains(&it.place.0)));
@@ -254,18 +255,19 @@ impl Oracle {
         bit
     }
 
-    /// All that the sites of these writes had when they made them.
+    /// The combined causal past of these writes.
     pub fn past(&self, writes: Writes) -> Writes {
         self.all(writes).fold(0, |past, write| past | write.past)
     }
 
-    /// A site has forgotten the removals from before this time, though others may not have them.
+    /// Records that a site purged counter resets older than `before_ms`, although other sites may not have
+    /// received them.
     pub fn pass_bound(&mut self, has: Writes, key: Key, before_ms: u64) {
         let old = self.all(has & self.of_key[key]).filter(|write| write.dot.unix_ms() < before_ms);
         self.beyond_bound |= old.fold(0, |ended, write| ended | write.ends);
     }
 
-    /// Takes note of a write that no client has made.
+    /// Records an internal write that no client made.
     pub fn sweep(&mut self, key: Key, dot: Dot) {
         self.sweeps.push((key, dot));
     }
@@ -274,14 +276,14 @@ impl Oracle {
         self.writes.iter().map(|write| (write.key, write.dot)).chain(self.sweeps.iter().copied())
     }
 
-    /// A site has forgotten its tombstones from before this time.
+    /// Records that a site purged tombstones older than `before_ms`.
     pub fn forget_tombstones(&mut self, before_ms: u64) {
         let is_forgotten = |dot: &Dot| dot.unix_ms() < before_ms || self.forgotten.contains(dot);
         self.forgotten = self.dots().map(|(_, dot)| dot).filter(is_forgotten).collect();
     }
 
-    /// Fails if a merge has taken a write from a site that another one had only evicted. It may if the site had missed a later write that
-    /// is of the same key, or beyond the bound.
+    /// Fails if a merge dropped a write that another site had merely evicted. That is allowed only if the
+    /// receiver missed a later write to the same key, or one whose tombstone was purged.
     pub fn check_merge(&self, before: Has, after: Has, was_missed: impl Fn(Dot) -> bool) {
         for lost in self.all(after.evicted & before.all & !before.evicted) {
             let mut later = self.dots().filter(|(_, dot)| *dot > lost.dot && was_missed(*dot));
@@ -290,7 +292,7 @@ impl Oracle {
         }
     }
 
-    /// Fails unless a site with these writes shows what it should.
+    /// Asserts that a site with the writes `has` shows the expected value.
     pub fn check(&self, has: Has, key: Key, shown: Option<&View>) {
         let expected = self.view(has, key);
         let fault = match (&expected, shown) {

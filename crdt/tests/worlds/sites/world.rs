@@ -1,4 +1,4 @@
-//! The sites of one seed, their clients, and what must hold in the end.
+//! One simulation run: its sites, their clients, and the final invariants.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -15,12 +15,12 @@ use super::{Command, ELEMENTS, KEYS, Key, Master, SLOTS, Updates, slot_of};
 
 pub const HOUR: u64 = 3_600_000;
 
-/// For how long records of removals are kept at the most.
+/// The retention limit for counter resets.
 const BOUND: u64 = 24 * HOUR;
 
 const STEPS: usize = 150;
 
-/// What the worlds must have had often enough.
+/// Events that must occur often enough across all runs to give meaningful coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
     Write,
@@ -30,7 +30,7 @@ pub enum Event {
     Forgetting,
     Partition,
     Failover,
-    /// A site got a write back that it had lost.
+    /// A site recovered one of its own lost writes.
     Return,
     Move,
     Membership,
@@ -54,7 +54,7 @@ pub struct Entry {
     pub updates: Option<Rc<Updates>>,
     /// The client's write, if it is one.
     pub write: Writes,
-    /// What the shard has of the slot afterwards.
+    /// The slot's writes that the shard has after this entry.
     pub has: Writes,
 }
 
@@ -62,7 +62,7 @@ pub struct Shard<M> {
     pub master: M,
     pub stream: Vec<Entry>,
     pub has: [Writes; SLOTS.len()],
-    /// How wrong the clock of its master is.
+    /// The master's clock skew.
     pub skew: i64,
 }
 
@@ -76,21 +76,21 @@ impl<M> Shard<M> {
 pub struct Site<M> {
     pub shards: Vec<Shard<M>>,
     pub owners: [usize; SLOTS.len()],
-    /// Changes with each failover and move.
+    /// Changes with every failover and slot migration.
     pub term: u32,
     pub is_member: bool,
-    /// The writes of its clients.
+    /// The writes made by this site's clients.
     pub made: [Writes; SLOTS.len()],
 }
 
-/// What a world has much of. Rare courses need worlds in which little else happens.
+/// A run's mix of commands and faults. Rare interleavings occur only in runs where little else happens.
 pub struct Mix {
     keys: usize,
     kinds: Vec<Kind>,
     commands: Vec<u8>,
     pub faults: Vec<u8>,
     pub most_skew: i64,
-    /// Sites stay apart for longer than the bound, or have no room for records of removals.
+    /// Whether partitions outlast the retention limit, or sites have no room for counter resets.
     pub passes_bound: bool,
     evicts: bool,
 }
@@ -102,13 +102,13 @@ pub struct World<M> {
     pub links: Vec<Link>,
     pub oracles: [Oracle; SLOTS.len()],
     pub time: u64,
-    /// The latest time that any clock has shown at a write.
+    /// The latest clock reading at any write.
     latest: u64,
     tally: Tally,
     is_told: bool,
 }
 
-/// Some of the choices, one at least.
+/// A non-empty random sample of `choices`.
 fn some<T: Copy>(random: &mut Rng, choices: &[T]) -> Vec<T> {
     (0..random.usize(1..=2 * choices.len())).map(|_| choices[random.usize(..choices.len())]).collect()
 }
@@ -204,14 +204,14 @@ impl<M: Master> World<M> {
         self.sites[site].owners[usize::from(slot)]
     }
 
-    /// Adds what a master has applied to its stream, and checks the slot.
+    /// Appends an applied entry to a master's stream, and checks the slot.
     pub fn record(&mut self, site: usize, shard: usize, entry: Entry) {
         let slot = entry.slot;
         self.sites[site].shards[shard].push(entry);
         self.check(site, shard, slot);
     }
 
-    /// What a shard has of a slot, if it has these writes.
+    /// A shard's state for a slot, assuming that it has `writes`.
     fn has_with(&self, site: usize, shard: usize, slot: Slot, writes: Writes) -> Has {
         let atoms = || self.sites[site].shards[shard].master.atoms(slot);
         self.oracles[usize::from(slot)].has(writes, || atoms().iter().map(|it| it.atom.dot).collect())
@@ -285,7 +285,7 @@ impl<M: Master> World<M> {
         self.sites[site].shards[shard].push(Entry { slot: slot_of(key), updates, write: 0, has: has.all });
     }
 
-    /// Takes note of a write by a shard that had `has`.
+    /// Records a write made by a shard whose previous state was `has`.
     fn wrote(&mut self, site: usize, shard: usize, has: Has, command: &Command, updates: Updates) {
         let (dot, now, key) = (last_dot(&updates), self.now(site, shard), updates[0].0);
         self.latest = self.latest.max(now);
@@ -301,7 +301,7 @@ impl<M: Master> World<M> {
         shard.push(entry);
     }
 
-    /// Removes expired keys without waiting to hear from the other sites, as a master does whose memory is full.
+    /// Removes expired keys without waiting for the other sites, as a master does when its memory is full.
     fn expire(&mut self, site: usize, shard: usize) {
         let now = self.now(site, shard);
         let before = SLOTS.map(|slot| self.has(site, shard, slot));
@@ -322,7 +322,8 @@ impl<M: Master> World<M> {
         }
     }
 
-    /// Forgets the records that are spent, or older than `bound`. With `is_harmless`, no counter may change by that.
+    /// Purges counter resets that are spent or older than `bound`. If `is_harmless` is set, this must not
+    /// change any counter.
     fn forget(&mut self, site: usize, shard: usize, bound: u64, is_harmless: bool) {
         let now = self.now(site, shard);
         let before_ms = if bound == 0 { u64::MAX } else { now - bound };
@@ -348,7 +349,8 @@ impl<M: Master> World<M> {
         (0..self.sites.len()).filter(|site| self.sites[*site].is_member)
     }
 
-    /// Heals the links. All sites must then get what any of them holds, and be equal but for what was evicted.
+    /// Heals the links, then checks that all sites have every write that any of them held, and are identical
+    /// apart from evictions.
     fn converge(&mut self) {
         self.tell(format_args!("the links heal"));
         let has = |world: &Self, site: usize, slot| {
@@ -359,7 +361,8 @@ impl<M: Master> World<M> {
         for slot in SLOTS {
             let mut first = None;
             for site in self.members() {
-                // It may get more: the former owner of a slot can have writes in its stream that the present one has lost.
+                // A site may end up with more, because a slot's former owner can have writes in its stream
+                // that the current owner has lost.
                 let missing = held[usize::from(slot)] & !has(self, site, slot);
                 assert!(missing == 0, "a write that a site held is lost");
                 let master = &self.sites[site].shards[self.owner(site, slot)].master;
@@ -373,7 +376,8 @@ impl<M: Master> World<M> {
         }
     }
 
-    /// Once the bound has passed, only keys that clients see take memory, and the records of removals that their counters need.
+    /// Checks that after the retention limit, only visible keys and the resets that their counters need
+    /// remain in memory.
     fn assert_nothing_is_left(&mut self) {
         self.time += 6 * BOUND + self.latest.saturating_sub(self.time);
         let site = self.members().next().expect("a site is left");
