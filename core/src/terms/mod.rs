@@ -78,7 +78,7 @@ pub struct Term {
     pub end: Option<Position>,
 }
 
-/// What a master lacked of the previous master's data.
+/// How much of the previous master's data a new master was missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
     /// Provably nothing.
@@ -173,7 +173,7 @@ impl TermHistory {
         })
     }
 
-    /// What the master of a term lacked, compared with the previous term in this history.
+    /// The data lost at the start of a term, relative to the previous term in this history.
     fn loss_at(&self, term: &Term) -> DataLoss {
         let start = term.start;
         let is_empty_start = term.is_restart && start.keys == 0;

@@ -8,7 +8,7 @@ use crate::id::Epoch;
 use crate::plan::NodeObserved;
 use crate::shard::ShardConfig;
 
-/// How long an unresponsive former master is awaited, because it may be able to prove that nothing was lost.
+/// How long to wait for an unresponsive former master, which may be able to prove that nothing was lost.
 const PROOF_TIMEOUT_MS: u64 = 5000;
 
 /// How far a shard has been checked for restarts. The operator stores it for its successors.
@@ -75,7 +75,7 @@ impl RestartMonitor {
         nodes: &[NodeObserved],
         history: &TermHistory,
     ) -> Vec<Restart> {
-        // A shard that follows a source gets its data from there again.
+        // A shard that replicates from an external source recovers its data from that source.
         let owns_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
         if owns_data {
             self.checkpoint.get_or_insert(Checkpoint::FirstSeen(config.epoch));
@@ -118,7 +118,7 @@ impl RestartMonitor {
         let Some(checkpoint @ Checkpoint::Restart { epoch, started_ms }) = self.checkpoint else {
             return Vec::new();
         };
-        // Nodes that have lost their directories, or got older ones back, use earlier epochs again.
+        // Nodes reuse earlier epochs if their data directories were lost or restored from older copies.
         let may_reuse_epochs = terms.iter().all(|term| Checkpoint::of(term) != checkpoint);
         let is_new = |term: &&Term| {
             term.epoch > epoch

@@ -1,4 +1,4 @@
-//! Clients: they write to whoever takes it, and remember what they were told.
+//! Simulated clients. They write to any node that accepts writes, and record the acknowledgments.
 
 use kv_core::control::NodeState;
 use kv_core::owners::known_shards;
@@ -28,13 +28,13 @@ impl World {
         }
     }
 
-    /// Mostly a new key; else something is done to one that is there.
+    /// Picks the next write: usually a new key, otherwise a change to an existing key.
     fn next_write(&mut self, i: usize, fresh: Key) -> Option<Entry> {
         let (what, now) = (self.rng.u8(0..10), self.now);
         let node = &self.nodes[i];
         let keys = || node.data.keys.iter().filter(|(key, _)| node.takes_writes(key.slot));
         if let 1 | 2 = what {
-            // The one that would be the next to expire.
+            // Pick the key that expires next.
             let expires = keys().filter(|(_, until)| **until > now).min_by_key(|(_, until)| **until);
             return expires.map(|(key, _)| Entry::Persist(*key));
         }
@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    /// Whoever acknowledges a write to a slot that it serves is the only one that would.
+    /// Asserts that no other shard serves the slot for which this node acknowledges a write.
     fn assert_only_one_serves(&self, i: usize, write: Waiting) {
         let slot = write.entry.key().expect("a client's write has a key").slot;
         let serves = |node: &crate::node::Node| {
@@ -86,7 +86,8 @@ impl World {
         }
     }
 
-    /// Every key is where it belongs and nowhere else, what was promised holds, and masters live where they should.
+    /// Asserts that every key is only on the shard that owns it, no guaranteed write was lost, and masters
+    /// are in their preferred location.
     pub fn assert_all_kept(&self) {
         let masters = || self.nodes.iter().filter(|node| node.state() == NodeState::Master);
         if let Some(Preferred { home: Home::Ordinal(home), .. }) = self.spec.preferred {

@@ -1,4 +1,4 @@
-//! What goes wrong, and what users want otherwise.
+//! Fault injection and random spec changes.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,15 @@ use kv_core::topology::Topology;
 use crate::node::{Node, Place};
 use crate::world::{World, say};
 
-/// After how long in sync a master comes back to where it should live.
+/// How long the preferred node must be in sync before failback.
 const FAILBACK_MS: u64 = 500;
 
-/// What can happen in a world. Each has some of it, so that not everything is always drowned by the worst.
+/// The faults enabled in a simulation. Each seed enables a subset, so that severe faults do not always mask
+/// the others.
 pub struct Climate {
-    /// Nodes sync each write before they acknowledge it.
+    /// Nodes fsync each write before acknowledging it.
     pub syncs: bool,
-    /// The number of shards at the most.
+    /// Maximum number of shards.
     shards: u16,
     pub reshards: bool,
     /// All nodes of a shard stop at once.
@@ -29,12 +30,13 @@ pub struct Climate {
     freezes: bool,
     cuts: bool,
     pub operator_dies: bool,
-    /// More is lost than a shard can do without, and users give it up.
+    /// A shard loses more nodes than it can tolerate, and a user forces recovery.
     pub disasters: bool,
     provider_forgets: bool,
-    /// There is more to be done: outdated nodes, machines that are emptied, other topologies, full disks, a preferred place.
+    /// Adds rolling updates, Kubernetes node drains, topology changes, full disks and a preferred master
+    /// location.
     pub busy: bool,
-    /// Volumes of nodes that were taken away stay, and come back with nodes of the same name.
+    /// Volumes of removed nodes are retained, and reused by new nodes with the same name.
     pub keeps_volumes: bool,
 }
 
@@ -62,7 +64,7 @@ impl Climate {
     pub fn first_spec(&self, rng: &mut fastrand::Rng) -> ClusterSpec {
         let replicas = self.replicas(rng);
         let home = Home::Ordinal(rng.u16(0..=replicas));
-        // Drawn aside, so that all else of a world stays as it was.
+        // Use a separate generator, so that the seed's other random choices are unaffected.
         let strategy = match fastrand::Rng::with_seed(rng.clone().u64(..)).u8(0..8) {
             0 => Strategy::Memory,
             1 => Strategy::Commands,
@@ -87,7 +89,7 @@ impl Climate {
         }
     }
 
-    /// One shard is tried with more nodes than several.
+    /// Picks a replica count. Single-shard clusters are tested with more replicas.
     fn replicas(&self, rng: &mut fastrand::Rng) -> u16 {
         if self.shards == 1 { rng.u16(1..5) } else { rng.u16(0..3) }
     }
@@ -103,7 +105,7 @@ fn mode(rng: &mut fastrand::Rng, replicas: u16) -> Acknowledge {
 }
 
 impl World {
-    /// Everything works again from now on.
+    /// Clears all faults and stops injecting new ones.
     pub fn heal(&mut self) {
         say!(self, "all faults end");
         self.faults = false;
@@ -149,7 +151,7 @@ impl World {
         if self.climate.blackouts && self.one_in(200) {
             self.black_out();
         }
-        // Only replicas that the master feeds itself acknowledge.
+        // Only direct replicas of the master acknowledge writes.
         if self.spec.acknowledge.holds_replies() {
             self.spec.topology = Topology::Star;
         }
@@ -233,7 +235,7 @@ impl World {
         }
     }
 
-    /// Has something hold, or not any more, which is more likely. Returns whether it does.
+    /// Randomly adds `what` to a set or, more often, removes it. Returns whether it is now in the set.
     fn change<T: Ord + Copy>(
         &mut self,
         which: impl Fn(&mut Self) -> &mut std::collections::BTreeSet<T>,
@@ -255,13 +257,15 @@ impl World {
         others.map(|(_, node)| node)
     }
 
-    /// Where writes are not synced, a crash forgets. One node at a time may: until it has again all that it had, no other.
+    /// Whether this node may crash. Without fsync, a crash loses writes, so no other node in the shard may
+    /// crash until the last one has recovered its data.
     fn may_crash(&self, lost: usize) -> bool {
         self.climate.syncs
             || self.others_of_shard(lost).all(|node| node.running && node.data.len() >= node.forgot)
     }
 
-    /// A volume may go when all others are there to stay, and have all of what it had, and no decision hangs on it.
+    /// Whether this node may lose its volume: all other nodes must be stable members that have all of its
+    /// data, with no election or membership change in progress.
     fn may_lose_volume(&self, lost: usize) -> bool {
         let others = || self.others_of_shard(lost);
         let epoch = others().chain([&self.nodes[lost]]).map(Node::epoch).max();
@@ -280,7 +284,7 @@ impl World {
             })
     }
 
-    /// The provider makes the nodes that its workloads ask for, and takes away the others.
+    /// Simulates the provider, which creates and removes nodes to match the workloads.
     pub fn provide(&mut self) {
         let sets = &self.sets;
         let wanted = |(shard, ordinal): Place| sets.get(&shard).is_some_and(|nodes| ordinal < *nodes);

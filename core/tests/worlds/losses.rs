@@ -12,10 +12,10 @@ use kv_core::terms::{Checkpoint, DataLoss, Position, Predecessor, RestartMonitor
 use crate::node::{Node, Waiting};
 use crate::world::{World, say};
 
-/// What has really happened to the data of a shard, and what operators have stored about it.
+/// The ground truth about a shard's data, and the state that operators have stored about it.
 #[derive(Default)]
 pub struct LossOracle {
-    /// The acknowledged writes that no serving master has lacked so far.
+    /// The acknowledged writes that have survived on every serving master so far.
     acknowledged: Vec<Waiting>,
     /// The epoch of the last acknowledged write.
     acknowledged_epoch: Option<Epoch>,
@@ -23,7 +23,7 @@ pub struct LossOracle {
     served: Vec<(Term, bool)>,
     /// The term whose writes a restart has lost, until an operator has reported a loss after that term.
     unreported: Option<Epoch>,
-    /// When the latest term started for which a loss was reported.
+    /// Start time of the latest term for which a loss was reported.
     reported_ms: u64,
     /// Whether a failover has lost writes since a term last served. A later restart is then not to blame.
     is_lost_by_failover: bool,
@@ -37,7 +37,7 @@ impl LossOracle {
         self.served.iter().filter(|(term, has_lost)| term.is_restart && *has_lost).count()
     }
 
-    /// Takes in a node that was sent a config.
+    /// Called after a node is sent a config. Records whether a failover lost writes.
     pub fn note_config(&mut self, node: &Node) {
         let is_failover =
             node.term.as_ref().is_some_and(|term| !term.is_restart && term.started_ms > self.last_start());
@@ -53,7 +53,7 @@ impl LossOracle {
         }
     }
 
-    /// Takes in a write that this master has acknowledged.
+    /// Records a write that this master has acknowledged.
     pub fn acknowledge(&mut self, master: &Node, write: Waiting) {
         let term = master.term.as_ref().expect("a master has a term");
         if self.served.last().is_none_or(|(last, _)| last != term) {

@@ -1,14 +1,22 @@
-//! Clusters by seed: elections by operators and by nodes, leases, quorum writes, and slots that move between shards while their
-//! number changes, over links that fail, among nodes that crash, freeze and lose what they had. The code that decides is the real one.
+//! Deterministic cluster simulation. Each seed defines a "world" that exercises elections by operators and
+//! nodes, leases, quorum writes, and slot migration during scaling. Network links fail, and nodes crash,
+//! freeze and lose data. All decisions are made by production code.
 //!
-//! Checked throughout: once a write was acknowledged under an epoch, none is under an older one, and no slot is served by two
-//! shards (M); an epoch has one config; whoever goes on with a stream has its past; no read is stale. In the end: no promised
-//! write is lost (L), each key is found exactly once (K), and the cluster is as specified (E). Each seed also has an archive
-//! (`backups.rs`). Loss reports must be true and complete (`losses.rs`).
+//! Invariants checked throughout:
+//! - Once a write is acknowledged in an epoch, none is acknowledged in an older epoch, and no slot is served
+//!   by two shards (M).
+//! - Each epoch has one config.
+//! - A replica that does a partial resync has the same history as its upstream.
+//! - No read is stale.
 //!
-//! `WORLD=7 cargo test -p kv-core --test worlds` replays one world, `SEEDS=20000` tries that many, `FROM=20000` begins there.
+//! Checked at the end: no guaranteed write is lost (L), each key exists exactly once (K), and the cluster
+//! matches its spec (E). Each seed also simulates an archive (`backups.rs`). Loss reports must be accurate
+//! and complete (`losses.rs`).
+//!
+//! `WORLD=7 cargo test -p kv-core --test worlds` replays one seed. `SEEDS=20000` sets the number of seeds,
+//! and `FROM=20000` the first seed.
 
-// A world that is not as it should be ends the test, wherever that is found.
+// Helper functions also panic to fail the test when an invariant is violated.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod backups;
@@ -34,7 +42,7 @@ use world::World;
 
 const SEEDS: u64 = 200;
 
-/// So many worlds that fail are enough to know.
+/// Stop after this many failing seeds.
 const ENOUGH: usize = 8;
 
 /// Returns how many writes were acknowledged, and how many reads were answered.

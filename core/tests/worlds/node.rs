@@ -1,5 +1,5 @@
-//! A model of a node, as far as its shard and its slots are concerned: promises, config, stream, lease, acknowledgements. What it
-//! decides it asks the real code for.
+//! A model of a node's shard and slot state: promises, config, replication stream, lease and acknowledgments.
+//! Decisions are delegated to production code.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,16 +19,16 @@ use crate::data::{Data, Entry, loads};
 use crate::moves::Moves;
 use crate::reads::Read;
 
-/// A node's place: its shard, and its number there.
+/// A node's shard index and ordinal.
 pub type Place = (u16, u16);
 
-/// A write that waits to be acknowledged.
+/// A write awaiting acknowledgment.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiting {
     pub entry: Entry,
-    /// The stream's length with it.
+    /// The stream length including this write.
     pub offset: usize,
-    /// When the client asked for it.
+    /// When the client sent the write.
     pub since: u64,
 }
 
@@ -39,16 +39,16 @@ pub struct Node {
     pub ordinal: u16,
     pub id: NodeId,
     pub running: bool,
-    /// Stopped (SIGSTOP) until then.
+    /// The process is frozen (SIGSTOP) until this time.
     pub frozen_until: u64,
     pub life: u32,
-    /// It was told to end, and does soon.
+    /// The node was asked to shut down, and will exit soon.
     pub leaving: bool,
     /// Which version of the spec it was started from.
     pub template: u32,
-    /// Its disk takes nothing.
+    /// The disk is full.
     pub full: bool,
-    // On the disk.
+    // Persistent state.
     pub promised: Epoch,
     pub renewing: bool,
     pub config: Option<ShardConfig>,
@@ -56,7 +56,7 @@ pub struct Node {
     /// How much of the stream survives a crash.
     pub synced: usize,
     pub terms: TermHistory,
-    // In memory.
+    // Volatile state.
     /// The term in which this process is the master.
     pub term: Option<Term>,
     pub data: Data,
@@ -67,31 +67,32 @@ pub struct Node {
     pub previous: Option<(u64, usize)>,
     pub confirmed: bool,
     pub streaming: bool,
-    /// Since when a stream flows of which it may lack what it had acknowledged before it was restarted.
+    /// When replication resumed after a restart. Set while the node may still lack writes that it
+    /// acknowledged before the restart.
     pub catching_up: Option<u64>,
     pub paused_until: u64,
     pub started: u64,
-    /// When the master last asked, which binds this node to it.
+    /// When the master last probed this node. The probe renews the lease that this node grants.
     pub heard_master: u64,
-    /// When it was last asked something that it answered, which binds nobody.
+    /// When this node sent the last probe that the master answered. This grants no lease.
     pub master_answered: u64,
     pub granted: BTreeMap<NodeId, u64>,
     pub witness: Option<u64>,
     pub acked: BTreeMap<NodeId, (usize, Epoch)>,
     pub durable: usize,
     pub settle_at: usize,
-    /// Replies do not wait for others any more (SemiSync).
+    /// SemiSync has timed out, so replies no longer wait for replicas.
     pub degraded: bool,
     pub barrier: usize,
-    /// How long the stream was that was lost in a crash, until it is whole again.
+    /// The stream length before a crash. Reset once the node has caught up.
     pub forgot: usize,
     pub waiting: Vec<Waiting>,
     pub reads: Vec<Read>,
     pub propose_at: u64,
-    /// When a user asked it to lead.
+    /// When a user asked this node to become the master.
     pub asked_at: Option<u64>,
     pub moves: Moves,
-    /// What its shard's slots take, as it tells.
+    /// The per-slot load that the node reports for its shard.
     pub loads: SlotLoads,
 }
 
@@ -199,7 +200,7 @@ impl Node {
         self.running && self.frozen_until <= now
     }
 
-    /// Ends without warning. What was not synced is gone.
+    /// Simulates a crash, which loses all unsynced writes.
     pub fn crash(&mut self) {
         self.running = false;
         self.forgot = self.forgot.max(self.data.len());
@@ -232,7 +233,7 @@ impl Node {
         }
     }
 
-    /// Whether it is bound to its master, or is the master with its lease.
+    /// Whether the node has granted its master an unexpired lease, or is a master that holds one.
     pub fn bound(&self, now: u64) -> bool {
         let Some(config) = &self.config else { return false };
         match self.state() {
@@ -265,7 +266,7 @@ impl Node {
         }
     }
 
-    /// Whether it accepted.
+    /// Returns whether the config was accepted.
     pub fn accept(&mut self, config: &ShardConfig, now: u64, history: u64) -> bool {
         let was_master = self.state() == NodeState::Master;
         if let Some(present) = self
@@ -334,7 +335,7 @@ impl Node {
         true
     }
 
-    /// Takes a map; of each shard the newest config is kept.
+    /// Applies a cluster map, keeping the newest config of each shard.
     pub fn take_map(&mut self, map: &ClusterMap, digest: &str, now: u64) {
         let mut map = map.clone();
         if let Some(old) = &self.map {
@@ -346,17 +347,18 @@ impl Node {
         self.settle_moves(now);
     }
 
-    /// Follows a parent that it reaches for a moment, and tells it how far it is.
+    /// Replicates up to `most` entries from a reachable upstream, and acknowledges the new offset.
     pub fn follow(&mut self, parent: &mut Self, most: usize, now: u64) {
         let feeds = matches!(parent.state(), NodeState::Master | NodeState::Replica)
             && parent.worth == DataState::Live
             && (parent.state() == NodeState::Master || parent.streaming);
-        // Who attaches says its epoch, and is refused by one that is behind, or that is to feed others.
+        // A replica sends its epoch when it attaches. An upstream rejects it if the upstream is behind, or is
+        // configured to serve other replicas.
         if self.state() != NodeState::Replica || !feeds || parent.epoch() < self.epoch() {
             self.streaming = false;
             return;
         }
-        // Who begins a history of its own sends those away that it feeds.
+        // A node that starts a new replication history disconnects its replicas.
         if !self.streaming || self.replid != parent.replid {
             self.attach(parent, now);
         }
@@ -380,7 +382,7 @@ impl Node {
         };
         let is_relay = parent.state() == NodeState::Replica;
         if same_past && is_relay && own > parent.data.len() {
-            // It has the rest in a moment.
+            // The upstream will catch up shortly.
             self.streaming = false;
             return;
         }
@@ -402,7 +404,7 @@ impl Node {
         self.streaming = true;
     }
 
-    /// Its master has told, when it was asked at `asked`, how long its stream is.
+    /// Handles the stream position that the master reported in reply to a probe sent at `asked`.
     pub fn note_caught_up(&mut self, (replid, offset): (u64, usize), asked: u64) {
         let since = self.catching_up.filter(|since| asked >= *since && self.streaming);
         if since.is_some() && replid == self.replid && self.data.len() >= offset {
@@ -411,7 +413,7 @@ impl Node {
         }
     }
 
-    /// As the master: which waiting writes may be acknowledged now.
+    /// Returns the pending writes that this master may acknowledge now.
     pub fn acknowledge(&mut self, now: u64) -> Vec<Waiting> {
         let Some(config) = self.config.as_ref().filter(|_| self.state() == NodeState::Master) else {
             return Vec::new();
@@ -424,7 +426,7 @@ impl Node {
         };
         let reached = Some(config.durable(held) as usize).filter(|reached| *reached >= self.barrier);
         self.durable = self.durable.max(reached.unwrap_or(0));
-        // Clients are told that nobody knows what became of these.
+        // Clients are told that the outcome of these writes is unknown.
         if let Acknowledge::Quorum { timeout_ms, .. } = config.acknowledge {
             self.waiting.retain(|write| now - write.since < timeout_ms);
         }

@@ -1,4 +1,4 @@
-//! Operators: what they know, and how what the planner says is carried out.
+//! Simulated operators, which observe the nodes and execute the planner's steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,39 +14,40 @@ use kv_core::terms::{RestartMonitor, TermHistory};
 use crate::node::{Node, Place};
 use crate::world::{World, say};
 
-/// Ticks from one pass of an operator to the next, about: it asks nodes five times a second.
+/// Average number of ticks between reconciliation passes. The operator probes nodes five times per second.
 const PASS_EVERY: u32 = 4;
 
-/// For how long an operator that was replaced may not notice it, in milliseconds.
+/// Maximum time for an operator to notice that it has lost leadership, in milliseconds.
 const OVERLAP_MS: u64 = 7000;
 
 pub struct Operator {
     since: u64,
-    /// The shards that were there already.
+    /// The shards that existed when this operator started.
     inherited: BTreeSet<u16>,
-    /// Since when another one acts, and when it notices that.
+    /// When another operator became the leader, and when this one will notice.
     pub replaced: Option<(u64, u64)>,
-    /// The nodes that it does not reach since it was replaced. The one that acts may be elsewhere.
+    /// The nodes that this operator cannot reach since it was replaced. The new leader may be in a different
+    /// network partition.
     pub unseen: BTreeSet<Place>,
     heard: BTreeMap<Place, Heard>,
-    /// Since when nodes have been in sync.
+    /// The time since which each node has been in sync.
     steady: BTreeMap<Place, u64>,
     monitors: BTreeMap<u16, RestartMonitor>,
 }
 
-/// What an operator knows of a node.
+/// An operator's view of a node.
 struct Heard {
     life: (NodeId, u32),
     report: Option<NodeReport>,
     terms: TermHistory,
     at: u64,
-    /// When this life of the node was first heard of.
+    /// When this incarnation of the node was first observed.
     first: u64,
-    /// When it last granted which master its lease.
+    /// When the operator last granted a lease to each master.
     granted: BTreeMap<NodeId, u64>,
 }
 
-/// Messages that take their time.
+/// A delayed message.
 pub struct Late {
     at: u64,
     what: Message,
@@ -54,7 +55,7 @@ pub struct Late {
 
 enum Message {
     Step(Step),
-    /// To whom, and with its digest.
+    /// The recipients, the map and its digest.
     Map(Vec<NodeId>, ClusterMap, String),
 }
 
@@ -74,7 +75,7 @@ impl Operator {
 }
 
 impl World {
-    /// Another operator begins, and the one before it may not have noticed yet.
+    /// Starts a new operator. The previous one may keep running for a while before it notices.
     pub fn replace_operator(&mut self) {
         say!(self, "another operator");
         let until = self.now + self.rng.u64(0..OVERLAP_MS);
@@ -88,7 +89,8 @@ impl World {
         self.operators.push(Operator::new(self.now, inherited));
     }
 
-    /// A pass of each operator, if one is due. Returns whether the last one found that nothing was left to be done.
+    /// Runs a reconciliation pass for each operator that is due. Returns whether the last pass found nothing
+    /// left to do.
     pub fn operate(&mut self) -> bool {
         let now = self.now;
         self.operators.retain(|operator| operator.replaced.is_none_or(|(_, until)| until > now));
@@ -153,7 +155,7 @@ impl World {
             }
         }
         for shard in &plan.shards {
-            // A permission was for the config that was lost.
+            // A forced recovery applies only to the config that was lost.
             if shard.config.as_ref().map(|config| config.epoch) > self.forced.get(&shard.index).copied() {
                 self.forced.remove(&shard.index);
             }
@@ -233,14 +235,15 @@ impl World {
         Observed { uid: self.uid.clone(), name: "a".into(), shards: shards.collect() }
     }
 
-    /// For how long an operator's word binds it in a shard, and to whom.
+    /// The remaining time of the leases that the operator may have granted in a shard, and their holder if
+    /// there is only one.
     fn bound(&self, operator: &Operator, shard: u16) -> (u64, Option<NodeId>) {
         let lease = self.spec.failover.lease_ms;
         let of_shard = operator.heard.iter().filter(|((index, _), _)| *index == shard);
         let granted = of_shard.flat_map(|(_, heard)| &heard.granted);
         let standing: Vec<_> = granted.filter(|(_, at)| **at + lease > self.now).collect();
         let last = standing.iter().map(|(_, at)| **at).max().unwrap_or(0);
-        // A predecessor may have granted a lease to anybody.
+        // A previous operator may have granted a lease to any node.
         let since = if operator.inherited.contains(&shard) { operator.since } else { 0 };
         let bound = last.max(since).saturating_add(lease).saturating_sub(self.now);
         let alone = |first: &NodeId| since + lease <= self.now && standing.iter().all(|(id, _)| *id == first);
@@ -271,7 +274,8 @@ impl World {
         }
     }
 
-    /// The operator sends the master back the clock that it reported last, unless it is about to elect another one.
+    /// Renews the master's lease by echoing its last reported clock, unless the operator is about to elect
+    /// another master.
     fn grant(&mut self, operator: &mut Operator, shard: &ShardPlan) {
         let electing = matches!(
             &shard.step,
@@ -283,7 +287,7 @@ impl World {
         let Some(report) = heard.report.as_ref().filter(|report| report.id == config.master) else { return };
         heard.granted.insert(config.master, heard.at);
         let same = report.run_id == self.nodes[i].life.to_string() && self.nodes[i].epoch() == config.epoch;
-        // What is granted by an operator that was replaced counts from before that.
+        // A lease granted by a replaced operator starts no later than its replacement.
         let latest = operator.replaced.map_or(u64::MAX, |(since, _)| since);
         if heard.first > latest {
             return;
@@ -295,13 +299,14 @@ impl World {
         }
     }
 
-    /// `replaced`: another operator acts by now.
+    /// Executes a shard's step. `replaced` means that another operator is now the leader.
     fn take_step(&mut self, shard: &ShardPlan, replaced: bool) {
         if matches!(shard.step, Step::Nothing | Step::Wait(_)) {
             return;
         }
         say!(self, "shard {}: {:?}", shard.index, shard.step);
-        // The operator's vote is kept before anybody can act on it, and counts if nobody has taken its place by then.
+        // The operator's vote is persisted before it is used, and counts only if the operator is still the
+        // leader at that point.
         if let Step::Do(Action::Accept { config, .. }, _) = &shard.step
             && shard.needs_vote
             && (!self.vote(shard.index, Vote { epoch: config.epoch, master: config.master }) || replaced)
@@ -322,7 +327,7 @@ impl World {
         self.late.push(Late { at, what });
     }
 
-    /// Whether the vote is kept: not if an operator has voted under this epoch or a newer one.
+    /// Persists a vote. Returns false if a different vote exists for this epoch or a newer one.
     fn vote(&mut self, shard: u16, vote: Vote) -> bool {
         let kept = self.votes.get(&shard).filter(|kept| **kept != vote);
         let outvoted = kept.is_some_and(|kept| kept.epoch >= vote.epoch);
@@ -341,7 +346,7 @@ impl World {
         }
     }
 
-    /// Carries out a step, as far as its messages arrive; `by` is the node that sends them, else an operator does.
+    /// Executes a step, subject to message loss. `by` is the sending node, or `None` for an operator.
     pub fn execute(&mut self, step: &Step, by: Option<usize>) {
         let Step::Do(action, _) = step else { return };
         match action {
@@ -375,7 +380,7 @@ impl World {
             Action::Hold { master, epoch, to, slots, milliseconds } => {
                 if let Some(j) = self.serving(*master, *epoch, by) {
                     let id = self.new_number();
-                    // The shorter it is, the more often what it was for comes too late.
+                    // Shorter pauses are more likely to expire before the step that depends on them.
                     let most = if self.faults { self.rng.u64(0..=*milliseconds) } else { *milliseconds };
                     self.nodes[j].hold_slots(*to, slots, self.now + most, id);
                 }
@@ -388,7 +393,8 @@ impl World {
         }
     }
 
-    /// Whether an operator ends when it has told a master of a config, and not yet all of the others.
+    /// Randomly decides whether the operator crashes after sending a config to the master, but before sending
+    /// it to all other nodes.
     fn ends_midway(&mut self) -> bool {
         let ends = self.faults && self.climate.operator_dies && self.one_in(32);
         if ends {
@@ -398,7 +404,7 @@ impl World {
         ends
     }
 
-    /// The node that is asked, if it is the serving master under its present epoch and the message arrives.
+    /// Returns the recipient's index if the message arrives and the node is the serving master in `epoch`.
     fn serving(&mut self, id: NodeId, epoch: kv_core::id::Epoch, by: Option<usize>) -> Option<usize> {
         let j = self.delivered(id, by)?;
         let serves = self.nodes[j].state() == kv_core::control::NodeState::Master;
@@ -414,7 +420,7 @@ impl World {
         arrives.then_some(j)
     }
 
-    /// Whether the sender knows that the node accepted.
+    /// Sends a config to a node. Returns whether the sender learns that it was accepted.
     fn accept(&mut self, config: &ShardConfig, id: NodeId, by: Option<usize>) -> bool {
         let Some(j) = self.delivered(id, by) else { return false };
         let history = self.new_number();

@@ -1,5 +1,5 @@
-//! The world around the nodes: time, links, what nodes do by themselves, and what clients were told. Everything is drawn from one
-//! seed.
+//! The simulated environment: time, the network, background activity of the nodes, and the replies that
+//! clients received. All randomness derives from one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::operator::{Late, Operator};
 
 pub const TICK_MS: u64 = 50;
 
-/// Writes down what happens, where one world is looked at.
+/// Logs an event if tracing is enabled for this world.
 macro_rules! say {
     ($world:ident, $($text:tt)*) => {
         if $world.is_watched {
@@ -34,45 +34,46 @@ pub struct World {
     pub ledger: Ledger,
     pub losses: BTreeMap<u16, LossOracle>,
     pub climate: Climate,
-    /// Whether faults happen still.
+    /// Whether faults are still being injected.
     pub faults: bool,
     pub rng: fastrand::Rng,
     pub uid: ClusterUid,
     pub now: u64,
-    /// Links that bring nothing from one node to another.
+    /// Directed links that drop all messages.
     pub cut: BTreeSet<(Place, Place)>,
-    /// The operators: the last one acts; one before it may not have noticed yet that it does not.
+    /// The running operators. The last is the leader; earlier ones may not have noticed yet that they were
+    /// replaced.
     pub operators: Vec<Operator>,
-    /// Whether the operator that is at work has ended.
+    /// Whether the operator crashed during the current pass.
     pub operator_ends: bool,
-    /// Nodes that the operators do not reach.
+    /// Nodes that the operators cannot reach.
     pub unseen: BTreeSet<Place>,
-    /// Nodes that the provider knows nothing of any more, though they run: their pods were deleted by force, and others are to
-    /// come in their place.
+    /// Nodes that are still running but unknown to the provider, because their pods were force-deleted and
+    /// are about to be replaced.
     pub forgotten: BTreeSet<Place>,
-    /// The workloads: how many nodes each shard is to have.
+    /// The workloads: the desired node count of each shard.
     pub sets: BTreeMap<u16, u16>,
-    /// What the operators' votes are kept in.
+    /// Persistent storage for the operators' votes.
     pub votes: BTreeMap<u16, Vote>,
-    /// The shards that got volumes which are older than their workload.
+    /// The shards whose volumes predate their workload.
     pub retained: BTreeSet<u16>,
-    /// The epochs of the configs that a user gave up, by shard.
+    /// The epoch of the config that a user abandoned by forcing recovery, per shard.
     pub forced: BTreeMap<u16, Epoch>,
-    /// Volumes of nodes that were taken away.
+    /// Retained volumes of removed nodes.
     pub volumes: BTreeMap<Place, Node>,
-    /// Messages that take their time.
+    /// Delayed messages.
     pub late: Vec<Late>,
-    /// Whether the cluster was as specified when an operator looked last.
+    /// Whether the cluster matched its spec in the last pass.
     pub settled: bool,
-    /// What the last pass found.
+    /// The plans from the last pass.
     pub plans: Vec<ShardPlan>,
-    /// The version of the spec's templates: a node is outdated that was started from another.
+    /// The current template version. Nodes started from another version are outdated.
     pub template: u32,
-    /// The nodes of this number are on machines that are being emptied.
+    /// Nodes with this ordinal run on Kubernetes nodes that are being drained.
     pub draining: Option<u16>,
     pub next_key: u32,
     next_number: u64,
-    /// Whether it is written down what happens.
+    /// Whether events are logged.
     pub is_watched: bool,
     log: Vec<String>,
 }
@@ -128,7 +129,7 @@ impl World {
         format!("{}\n{}", self.log[from..].join("\n"), nodes.join("\n"))
     }
 
-    /// One tick. Returns whether the cluster is as specified.
+    /// Advances the simulation by one tick. Returns whether the cluster matches its spec.
     pub fn tick(&mut self) -> bool {
         self.now += TICK_MS;
         if self.faults {
@@ -150,7 +151,7 @@ impl World {
     fn restart(&mut self) {
         for i in 0..self.nodes.len() {
             if self.nodes[i].running && self.nodes[i].leaving && self.one_in(30) {
-                // It ends in good order, and its successor is started from what is wanted now.
+                // The node shuts down cleanly, and restarts with the current template.
                 let node = &mut self.nodes[i];
                 node.synced = node.data.len();
                 node.end_term();
@@ -163,14 +164,14 @@ impl World {
         }
     }
 
-    /// Whether a message of a node reaches another one.
+    /// Whether a message from one node reaches another.
     pub fn reaches(&mut self, from: usize, to: usize) -> bool {
         let lost = self.faults && self.one_in(20);
         let link = (self.nodes[from].place(), self.nodes[to].place());
         from == to || (!lost && !self.cut.contains(&link))
     }
 
-    /// Whether two nodes that work can talk with each other.
+    /// Whether both nodes are running and can reach each other.
     pub fn connected(&mut self, a: usize, b: usize) -> bool {
         let act = self.nodes[a].acts(self.now) && self.nodes[b].acts(self.now);
         act && self.reaches(a, b) && self.reaches(b, a)
@@ -180,7 +181,7 @@ impl World {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Nodes of a shard ask each other; questions and answers take a while.
+    /// The nodes in each shard probe each other, with simulated latency.
     fn ping(&mut self) {
         for i in 0..self.nodes.len() {
             let config = self.nodes[i].config.as_ref().filter(|_| self.nodes[i].acts(self.now));
@@ -193,7 +194,7 @@ impl World {
                 if !self.reaches(i, j) || !self.nodes[j].acts(self.now) {
                     continue;
                 }
-                // Some answers take their time: what they grant is counted from the question all the same.
+                // Some replies are delayed. The lease still counts from when the probe was sent.
                 let slow = self.faults && self.one_in(8);
                 let asked = self.now - self.rng.u64(if slow { 49..600 } else { 20..49 });
                 let heard = self.rng.u64(asked..self.now);
@@ -210,7 +211,7 @@ impl World {
         }
     }
 
-    /// Node `i` gets the answer of `j` to what it asked.
+    /// Node `i` receives the reply to its probe from node `j`.
     fn hear(&mut self, i: usize, j: usize, asked: u64) {
         let [node, other] = self.nodes.get_disjoint_mut([i, j]).expect("two nodes");
         let granted = node.granted.entry(other.id).or_default();
@@ -227,7 +228,7 @@ impl World {
             let parent = self.nodes[i].parent().and_then(|id| self.index(id));
             let Some(p) = parent.filter(|p| *p != i && self.nodes[i].acts(self.now)) else { continue };
             if !self.connected(i, p) {
-                // A link that is only slow goes on later.
+                // The connection may be merely slow, in which case it resumes later.
                 if self.one_in(3) || !self.nodes[p].running {
                     self.nodes[i].streaming = false;
                 }
@@ -238,7 +239,7 @@ impl World {
             child.follow(parent, most, self.now);
         }
         for i in 0..self.nodes.len() {
-            // Or from time to time, as with `appendfsync everysec`.
+            // Without per-write fsync, sync occasionally, as with `appendfsync everysec`.
             if self.nodes[i].running && (self.climate.syncs || self.one_in(20)) {
                 self.nodes[i].synced = self.nodes[i].data.len();
             }
