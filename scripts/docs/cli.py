@@ -9,13 +9,14 @@ from pathlib import Path
 BINARIES = ("kubectl-kv", "kv-operator", "kv-backup", "kv-proxy", "kv-node")
 INTRODUCTION = """# Command-line reference
 
-`make cli` generates this page from the `--help` output of each binary. The options of `kv-node` are listed under [Directives](directives.md).
+`make cli` generates this page from the `--help` output of each binary.
+The options of `kv-node` are listed under [Directives](directives.md).
 """
 
 
 def help_text(binary: Path, subcommand: list[str]) -> str:
-    # The environment is empty because --help prints the values of variables such as KV_PASSWORD.
-    text = subprocess.check_output([binary, *subcommand, "--help"], env={}, encoding="utf-8")
+    # The environment is not inherited, because --help prints the values of variables such as KV_PASSWORD.
+    text = subprocess.check_output([binary, *subcommand, "--help"], env={"NO_COLOR": "1"}, encoding="utf-8")
     if binary.name == "kv-node":
         text = "\n\n".join(paragraph for paragraph in text.split("\n\n") if "\n  port " not in paragraph)
     return "\n".join(line.rstrip() for line in text.strip().splitlines())

@@ -54,7 +54,7 @@ def examples(path: Path) -> Iterator[tuple[int, str]]:
 
 def violations(document: Any, schema: dict[str, Any]) -> list[str]:
     errors = jsonschema.Draft7Validator(schema).iter_errors(document)
-    return [f"{'.'.join(map(str, error.absolute_path))}: {error.message}" for error in errors]
+    return [f"{'.'.join(map(str, error.absolute_path)) or 'top level'}: {error.message}" for error in errors]
 
 
 def problems(document: Any, schemas: dict[str, Any], needs_volume: bool) -> list[str]:
