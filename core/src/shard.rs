@@ -41,7 +41,7 @@ pub struct Member {
 /// older configurations.
 ///
 /// Before a new configuration is sent (`KV ACCEPT`), a majority must promise its epoch (`KV PREPARE`). The
-/// master receives it first. "Who decides" in ARCHITECTURE.md explains why.
+/// master receives it first. docs/internals/protocols.md explains why.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardConfig {

@@ -1,4 +1,4 @@
-//! The settings of a proxy. docs/proxy.md describes them for users.
+//! The settings of a proxy. docs/reference/proxy.md describes them for users.
 
 mod settings;
 

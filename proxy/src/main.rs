@@ -9,7 +9,7 @@ use kv_proxy::config::{Listen, ReadFrom, Settings};
 
 /// One address in front of a KvCluster, a Redis Cluster, or a master with replicas, for clients that know only a single server.
 ///
-/// Options replace what the file says. The page proxy.md of the manual lists all settings.
+/// Options replace what the file says. The page reference/proxy.md of the manual lists all settings.
 #[derive(Debug, Parser)]
 #[command(version = kv_core::commit::version())]
 struct Options {

@@ -7,7 +7,7 @@ use super::{Change, DIRECTIVES, Directive, Effect};
 const TITLE: &str = "\
 # Directives
 
-This page lists all node configuration directives. See [configuration.md](configuration.md) for how to set them.
+This page lists all node configuration directives. See [Configuration](../operating/configuration.md) for how to set them.
 It is generated from the source by `make directives`.
 ";
 
@@ -31,7 +31,7 @@ const PARTS: [(&str, &str, Wanted); 3] = [
     ),
 ];
 
-/// The text of `docs/directives.md`.
+/// The text of `docs/reference/directives.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut text = TITLE.to_owned();
@@ -67,10 +67,10 @@ fn row(directive: &Directive) -> String {
 mod tests {
     #[test]
     fn the_page_of_directives_is_up_to_date() {
-        let page = include_str!("../../../docs/directives.md");
+        let page = include_str!("../../../docs/reference/directives.md");
         assert!(
             page == super::reference(),
-            "docs/directives.md is not what the table says: run make directives"
+            "docs/reference/directives.md is not what the table says: run make directives"
         );
     }
 }

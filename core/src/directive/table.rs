@@ -212,8 +212,8 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("replica-announce-port", Kind::Integer { min: 0, max: 65535 }, "0", "Port that a replica announces to its upstream; 0 uses the listening port.").alias(&["slave-announce-port"]).operator(),
     // Security
     directive("requirepass", Kind::Secret, "", "Password of the default user.").operator(),
-    directive("aclfile", Kind::Text, "", "File with ACL users and their passwords (docs/security.md).").restart().operator(),
-    directive("user", Kind::Lines { min: 1, max: usize::MAX, words: "a name and rules" }, "", "Define an ACL user and its permissions (docs/security.md).").restart().operator(),
+    directive("aclfile", Kind::Text, "", "File with ACL users and their passwords (docs/features/unmanaged.md).").restart().operator(),
+    directive("user", Kind::Lines { min: 1, max: usize::MAX, words: "a name and rules" }, "", "Define an ACL user and its permissions (docs/features/unmanaged.md).").restart().operator(),
     directive("rename-command", Kind::Lines { min: 2, max: 2, words: "a command and its new name" }, "", "Rename a command. An empty name disables the command.").restart().operator(),
     directive("acllog-max-len", Kind::Integer { min: 0, max: i64::MAX }, "128", "Maximum number of entries in ACL LOG."),
     directive("acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", "Default Pub/Sub channel permissions for new users."),

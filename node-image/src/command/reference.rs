@@ -16,7 +16,7 @@ const PAGE: &str = "\
 
 This page lists the node's commands, grouped by how the [proxy](proxy.md) handles them. `COMMAND DOCS name` gives the arguments, complexity and
 history of a command, and `COMMAND INFO name` its keys and ACL categories. [compatibility.md](compatibility.md) has the differences from Redis and
-Valkey, and [sentinel.md](sentinel.md) the commands of the Sentinel port.
+Valkey, and [sentinel.md](../features/sentinel.md) the commands of the Sentinel port.
 
 `make commands` generates this page from the command table.
 
@@ -82,7 +82,7 @@ fn source() -> String {
 
 #[test]
 fn the_generated_files_are_what_the_table_says() {
-    for (name, text) in [("docs/commands.md", page()), ("proxy/src/plan/server_commands.rs", source())] {
+    for (name, text) in [("docs/reference/commands.md", page()), ("proxy/src/plan/server_commands.rs", source())] {
         let path = format!("{}/../{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_COMMANDS").is_some() {
             std::fs::write(&path, &text).unwrap();

@@ -347,7 +347,7 @@ fn a_full_site_takes_what_shrinks_and_tells_clients_what_it_evicts() {
     run(a.0, "HSET hash f v; RPUSH list a b c; RPUSH queue first second third");
     b.catch_up(a);
     let () = b.0.run(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
-    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are no numbers"));
+    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are not numbers"));
     let start = a.state().status.head.end;
     run(a.0, "RPUSH queue fourth; DEL hash; LPOP list; LPOP queue");
     let behind = b.follow(a, start);

@@ -1,4 +1,4 @@
-//! Tests the rules in docs/active-active.md, replicating both through streams and through slot copies.
+//! Tests the rules in docs/features/active-active.md, replicating both through streams and through slot copies.
 
 use kv_core::slot::SlotSet;
 use kv_crdt::{Admission, Content, Context, Update, Wire};
@@ -285,7 +285,7 @@ fn a_string_takes_at_most_16_bytes_more() {
 
 #[test]
 fn the_docs_name_each_command_that_writes() {
-    let docs = include_str!("../../../docs/active-active.md");
+    let docs = include_str!("../../../docs/features/active-active.md");
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
         let start = match row.details.merge {
             None => continue,

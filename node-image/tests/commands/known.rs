@@ -1,4 +1,4 @@
-//! Known differences from other servers' replies. docs/compatibility.md lists those for Valkey.
+//! Known differences from other servers' replies. docs/reference/compatibility.md lists those for Valkey.
 
 use kv_node::resp::{parse_f64, parse_i64};
 

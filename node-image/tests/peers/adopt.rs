@@ -208,7 +208,7 @@ fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
             config.slots = [kv_core::slot::key_slot(b"x")].into_iter().collect();
         });
         let master = &shard.nodes[0];
-        until("it counts the key", || problem(master).contains("1 key of it is outside"));
+        until("it counts the key", || problem(master).contains("1 key from the source is outside"));
         let () = connection.run(&["DEL", "stray"]).unwrap();
         let () = connection.run(&["SET", "{x}streamed", "2"]).unwrap();
         until("all is here", || cut_over(master).source.unwrap().complete);
@@ -300,7 +300,7 @@ fn it_logs_in_and_says_what_it_may_not_do() {
         let () = admin.run(&["ACL", "SETUSER", "copy", ">other"]).unwrap();
         tell(r#"{"masteruser":"copy","masterauth":"other"}"#);
         until("the writers are let go, and so is the cut-over", || {
-            problem(master).contains("changed meanwhile")
+            problem(master).contains("changed during the cutover")
         });
         assert!(!is_complete(master));
         let shown: Vec<String> = master.run(&["CONFIG", "GET", "masterauth"]).unwrap();
@@ -317,7 +317,7 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
         (config.source, config.slots) = (of(&source, Writers::Pause), (0..8192).collect());
     });
     let master = shard.master();
-    until("they are counted", || problem(master).contains("2 keys of it are outside the slots 0-8191"));
+    until("they are counted", || problem(master).contains("2 keys from the source are outside the slots 0-8191"));
     assert_eq!(master.info("kv_follows_source"), "1");
     assert!(!cut_over(master).source.unwrap().cutting_over, "writers are held in vain");
     let mut next = ShardConfig { source: None, ..shard.config.clone() };

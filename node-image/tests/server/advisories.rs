@@ -1,4 +1,4 @@
-//! Regression tests based on published Redis and Valkey security advisories. docs/security.md maps advisories
+//! Regression tests based on published Redis and Valkey security advisories. docs/internals/advisories.md maps advisories
 //! to tests.
 
 use crate::blooms::{OF_REDIS, value_of};

@@ -31,7 +31,7 @@ fn said(node: &Process, text: &str) -> bool {
     node.log().contains(text)
 }
 
-const FREED: &str = "the old data are freed before they are loaded";
+const FREED: &str = "freeing the old data before loading";
 
 #[test]
 fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
@@ -139,7 +139,7 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
     group.take(&master);
     replica.signal(Signal::STOP);
     (0..3).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "takes nothing: closing it"));
+    assert!(said(&master, "is not reading: closing it"));
     replica.signal(Signal::CONT);
     until("it has all data", || replica.info("master_repl_offset") == master.info("master_repl_offset"));
     assert_eq!(replica.run::<usize>(&["DBSIZE"]).unwrap(), OLD * 500);
@@ -156,7 +156,7 @@ fn a_master_whose_memory_is_short_waits_for_no_tool_that_stops_reading_its_snaps
     tool.send(&["SYNC"]);
     until("the snapshot has begun", || master.log().contains("Starting a snapshot"));
     (0..2).for_each(|_| fill(&master, "key", OLD));
-    assert!(said(&master, "takes nothing: closing it"));
+    assert!(said(&master, "is not reading: closing it"));
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn a_master_that_was_replaced_during_an_endless_command_ends() {
     until("it runs EXEC", || beats.next().busy.is_some_and(|busy| busy.command.as_deref() == Some("EXEC")));
     replace_master(&shard, &second);
     until("it has ended", || !shard.nodes[0].is_running());
-    assert!(shard.master().log().contains("was replaced, and is still busy with EXEC of client"));
+    assert!(shard.master().log().contains("was replaced while still busy with EXEC from client"));
 }
 
 #[test]

@@ -185,7 +185,7 @@ fn undecided() -> (Process, Process) {
 fn a_target_that_is_killed_before_it_decides_leaves_the_slot_with_the_source() {
     let (source, mut target) = undecided();
     let mut client = Wire::connect(&source);
-    assert!(client.run("CLUSTER CANCELSLOTMIGRATIONS").contains("The target decides"));
+    assert!(client.run("CLUSTER CANCELSLOTMIGRATIONS").contains("depends on the target"));
     client.send(&["SET", "{x}3", "v"]);
     target.kill();
     assert!(client.is_silent(), "the target may have claimed the slot");

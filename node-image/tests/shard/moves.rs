@@ -305,10 +305,10 @@ fn nothing_is_given_or_taken_that_was_not_sent() {
     fill(&mut pair.nodes[0].connect());
     let slots = low_slots();
     let made_up = Transfer { slots: slots.clone(), from: 0, to: 1, id: "x".into() };
-    assert!(pair.give(&made_up).unwrap_err().to_string().contains("cannot be given away"));
+    assert!(pair.give(&made_up).unwrap_err().to_string().contains("cannot be handed over"));
     assert!(pair.take(&made_up).unwrap_err().to_string().contains("cannot be taken"));
     let lost = pair.change(0, |config| config.slots = SlotSet::default()).unwrap_err();
-    assert!(lost.to_string().contains("cannot be given away"), "{lost}");
+    assert!(lost.to_string().contains("cannot be handed over"), "{lost}");
     assert!(pair.hold(&slots, "100").is_err(), "nothing is exported");
     pair.import_and_follow(&slots);
     assert!(pair.give(&made_up).is_err(), "writes are not held");

@@ -225,7 +225,7 @@ fn a_replica_with_too_few_databases_stops_instead_of_losing_writes() {
         relay.info("master_repl_offset") == master.info("master_repl_offset")
     });
     let leaf = follow(&relay);
-    until("it says what is to come", || leaf.log().contains("stream is in database 4"));
+    until("it says what is to come", || leaf.log().contains("stream uses database 4"));
     let () = connection.run(&["SELECT", "0"]).unwrap();
     let () = connection.run(&["SET", "b", "2"]).unwrap();
     for replica in [&replica, &leaf] {

@@ -1,6 +1,6 @@
 //! The `KvCluster` resource: the spec that users write, and the status that they read.
 //!
-//! Doc comments of fields are the descriptions in `kubectl explain` and in `docs/spec.md`. The API server checks the
+//! Doc comments of fields are the descriptions in `kubectl explain` and in `docs/reference/spec.md`. The API server checks the
 //! rules in the schema, and `validate` checks the same rules for local clusters.
 
 #![allow(clippy::duplicated_attributes, reason = "columns of one table share types and priorities")]

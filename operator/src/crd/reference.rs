@@ -8,13 +8,13 @@ const TITLE: &str = "\
 # Fields of a KvCluster
 
 This page lists all `spec` fields. It is generated from the CRD (`make crd`); `kubectl explain kvc.spec --recursive` shows the same
-fields. [kubernetes.md](kubernetes.md) explains how to use them.
+fields. The [manual](../README.md) explains how to use them.
 
 ";
 
 const HEAD: &str = "| field | values | default | meaning |\n|---|---|---|---|\n";
 
-/// Renders `docs/spec.md` from the CRD.
+/// Renders `docs/reference/spec.md` from the CRD.
 #[must_use]
 pub fn reference(definition: &Value) -> String {
     let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";

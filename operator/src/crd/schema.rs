@@ -307,7 +307,7 @@ mod tests {
             ("charts/kvcluster/templates/crd.yaml", definition_template().unwrap()),
             ("crds/kvbackups.yaml", yaml_of(&backup_definition()).unwrap()),
             ("charts/kvcluster/templates/crd-kvbackups.yaml", template_of(backup_definition()).unwrap()),
-            ("docs/spec.md", super::super::reference(&definition())),
+            ("docs/reference/spec.md", super::super::reference(&definition())),
         ];
         for (file, printed) in files {
             if std::env::var_os("KV_UPDATE_GOLDEN").is_some() {

@@ -493,7 +493,7 @@ pub(super) mod tests {
 
         assert!(seen.record_heartbeat(beat(true, sort())));
         assert!(!seen.is_down());
-        assert!(seen.busy().unwrap().starts_with("is busy with SORT of client 7 at 10.0.0.1:5 since "));
+        assert!(seen.busy().unwrap().starts_with("is busy with SORT from client 7 at 10.0.0.1:5 since "));
         assert!(!seen.record_heartbeat(beat(true, sort())), "nothing is new");
         for (state, silent_ms) in [(NodeState::Replica, 3000), (NodeState::Master, 1500)] {
             seen.report.as_mut().unwrap().state = state;

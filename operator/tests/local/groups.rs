@@ -143,7 +143,7 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     let grouped = [&in_the_way[1], &staying[1]];
     let mut reads = pipe();
     reads.cmd("EXISTS").arg(&grouped).cmd("MGET").arg(&grouped).arg("a").cmd("MGET").arg("a").arg(&grouped);
-    let is_removed = || cluster.said().contains("is in force: []");
+    let is_removed = || cluster.said().contains("is in effect: []");
     for _ in (0..100_000).take_while(|_| !is_removed()) {
         assert_eq!(reads.query(&mut client), Ok((1, vec![None, Some(1), None], vec![None, None, Some(1)])));
     }

@@ -291,7 +291,7 @@ fn a_cluster_that_was_never_started_says_so() {
     let ready = conditions.as_array().unwrap().iter().find(|one| one["type"] == "Ready").unwrap();
     assert_eq!(ready["message"], degraded["message"], "it waits for nobody");
     let table = text(&cluster.run(&["status"]).stdout);
-    assert!(!table.contains("waits for"), "{table}");
+    assert!(!table.contains("waiting for"), "{table}");
 }
 
 #[test]

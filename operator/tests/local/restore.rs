@@ -81,7 +81,7 @@ fn data_that_does_not_fit_is_not_loaded_until_the_nodes_have_room() {
     cluster.write(&restore("8mb"));
     cluster.up();
     let told = wait_reason(&cluster, "Restored", "NoRoomForData");
-    assert!(told.contains("shard 0 needs about 13 MB for its keys, and has room for 8 MB"), "{told}");
+    assert!(told.contains("shard 0 needs about 13 MB for its keys, but only 8 MB are available"), "{told}");
     assert!(cluster.apply(&restore("64mb")).status.success());
     wait_reason(&cluster, "Restored", "RestoreFinished");
     assert_eq!(cmd("DBSIZE").query(&mut proxy(&cluster)), Ok(101));
@@ -229,7 +229,7 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
 
     std::fs::remove_file(folder).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60) + SOON;
-    while !cluster.said().contains("DrillPassed: a drill has restored 100 keys") {
+    while !cluster.said().contains("DrillPassed: a drill restored and verified 100 keys") {
         assert!(Instant::now() < deadline, "no drill has passed");
         std::thread::sleep(Duration::from_millis(200));
     }

@@ -140,7 +140,7 @@ impl Links {
         };
         if self.logged.len() < MOST_LOGGED && self.logged.insert(error.to_vec()) {
             tracing::warn!(
-                "A client's user lacks the right to a command that the proxy sends for it; docs/proxy.md lists these: {}",
+                "A client's user lacks the right to a command that the proxy sends for it; docs/reference/proxy.md lists these: {}",
                 wire::shown(error).escape_debug()
             );
         }
