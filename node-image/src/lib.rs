@@ -31,7 +31,7 @@ pub mod tls;
 mod unmanaged;
 
 #[cfg(test)]
-#[path = "../../data/src/testing/mod.rs"]
+#[path = "../../crates/kv-data/src/testing/mod.rs"]
 mod testing;
 
 pub use kv_data::{keyspace, resp};

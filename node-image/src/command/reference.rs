@@ -82,7 +82,9 @@ fn source() -> String {
 
 #[test]
 fn the_generated_files_are_what_the_table_says() {
-    for (name, text) in [("docs/reference/commands.md", page()), ("proxy/src/plan/server_commands.rs", source())] {
+    for (name, text) in
+        [("docs/reference/commands.md", page()), ("proxy/src/plan/server_commands.rs", source())]
+    {
         let path = format!("{}/../{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_COMMANDS").is_some() {
             std::fs::write(&path, &text).unwrap();

@@ -317,7 +317,9 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
         (config.source, config.slots) = (of(&source, Writers::Pause), (0..8192).collect());
     });
     let master = shard.master();
-    until("they are counted", || problem(master).contains("2 keys from the source are outside the slots 0-8191"));
+    until("they are counted", || {
+        problem(master).contains("2 keys from the source are outside the slots 0-8191")
+    });
     assert_eq!(master.info("kv_follows_source"), "1");
     assert!(!cut_over(master).source.unwrap().cutting_over, "writers are held in vain");
     let mut next = ShardConfig { source: None, ..shard.config.clone() };

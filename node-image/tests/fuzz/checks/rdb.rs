@@ -53,7 +53,7 @@ fn outcome(bytes: &[u8]) -> Option<RdbErrorKind> {
 
 /// Seeds from a real Redis file that has a value in every encoding, plus encodings from older versions.
 pub fn seeds() -> Vec<Vec<u8>> {
-    const BY_REDIS: &[u8] = include_bytes!("../../../../data/src/rdb/testdata/redis-7.0.rdb");
+    const BY_REDIS: &[u8] = include_bytes!("../../../../crates/kv-data/src/rdb/testdata/redis-7.0.rdb");
     let old: [&[u8]; 9] = [
         b"\x09\x01k\x07\x01\x01f\x01\x02v..\xff",
         b"\x14\x01k\x0c\x0c\0\0\0\x02\0\x81x\x02\x05\x01\xff",
