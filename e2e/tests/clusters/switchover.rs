@@ -1,4 +1,4 @@
-//! Changes of master that a user asks for: clients see latency, and no error.
+//! User-requested switchovers add latency, but cause no client errors.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
         let master = view.master(shard).expect("a master").to_owned();
         let since = ledger.now_us().await?;
         if round % 3 == 2 {
-            // As tools for Redis Cluster ask for it.
+            // Request the switchover the way Redis Cluster tools do.
             let replica = view.nodes().find(|node| view.parents().get(&*node.name) == Some(&&*master));
             let replica = replica.expect("a replica").name.clone();
             local.run(&replica, &["CLUSTER", "FAILOVER"]).await?;
@@ -66,7 +66,7 @@ async fn who_cannot_lead_is_not_waited_for_and_writes_go_on() -> Result<()> {
     let printed = local.switchover(0, Some(&master)).await?;
     assert!(printed.contains(&format!("{master} leads")), "{printed}");
 
-    // It is there and frozen: the wish is taken back in the end, and never held up a write.
+    // With a frozen target, the request is eventually withdrawn and never pauses writes.
     let replica = if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" };
     let mut ledger = local.patient_ledger().await?;
     local.freeze(replica).await?;

@@ -1,4 +1,4 @@
-//! What the values of the chart change.
+//! Tests the effect of chart values on the rendered objects.
 
 use serde_json::{Value, json};
 
