@@ -22,7 +22,7 @@ static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
     /// Beyond this, the data thread is the bottleneck.
     const MOST: usize = 8;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    crate::cgroups::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
+    kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
 });
 
 /// Directives in the order in which they were read.
