@@ -1,5 +1,5 @@
 //! `kv-e2e`: runs the ledger as a standalone binary (for use in a pod), and the benchmarks in
-//! docs/performance.md.
+//! docs/reference/performance.md.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The measurements that docs/performance.md records, printed as Markdown.
+//! The measurements that docs/reference/performance.md records, printed as Markdown.
 
 use std::fmt::Write as _;
 use std::time::Instant;

@@ -232,7 +232,7 @@ pub async fn rotate(
                 serial = everywhere(targets, &known, &serial).await?;
                 seconds.push(began.elapsed().as_secs_f64());
             }
-            secure(shop, "TlsOnly", &format!("all 3 nodes showed the certificate {serial}")).await
+            secure(shop, "TlsOnly", &format!("all 3 nodes presented certificate {serial}")).await
         };
         tokio::try_join!(new_password, new_certificates)?;
         let ca = secrets.ca().await?;

@@ -161,7 +161,7 @@ impl Bench {
         Ok(report.figures.into_iter().map(Figures::into_pair).collect())
     }
 
-    /// The section of docs/performance.md.
+    /// The section of docs/reference/benchmarks.md.
     #[must_use]
     pub fn section(&self, measured: &[Measured]) -> String {
         table::section(&table::machine(), &self.ours.version, &self.peer.version, measured)

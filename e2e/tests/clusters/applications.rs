@@ -1,5 +1,5 @@
 //! Runs unmodified standalone Redis applications through the proxy of a multi-shard cluster, using the spec
-//! settings listed in docs/proxy.md.
+//! settings listed in docs/features/key-groups.md.
 
 use kv_e2e::clients::{self, Client, Program};
 use kv_e2e::cluster::local::Local;
@@ -17,7 +17,9 @@ const CYCLE: u64 = 10;
 
 /// The rows of the frameworks table, as (name, spec settings).
 fn table() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/proxy.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/features/key-groups.md"))
+            .unwrap();
     let lines = page.lines().skip_while(|line| !line.starts_with("| framework | lines in `spec` |"));
     let rows = lines.skip(2).take_while(|line| line.starts_with('|'));
     rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>())
@@ -29,7 +31,8 @@ fn table() -> Vec<(String, String)> {
 fn lines_of(applications: &[Application]) -> Map<String, Value> {
     let (table, mut spec) = (table(), Map::new());
     for (name, _) in applications {
-        let (_, cell) = table.iter().find(|(row, _)| row == name).expect("docs/proxy.md has a row");
+        let (_, cell) =
+            table.iter().find(|(row, _)| row == name).expect("docs/features/key-groups.md has a row");
         for line in cell.split('`').skip(1).step_by(2) {
             for (field, value) in serde_saphyr::from_str::<Map<String, Value>>(line).unwrap() {
                 match (spec.get_mut(&field), value) {

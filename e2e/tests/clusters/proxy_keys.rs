@@ -81,7 +81,7 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     let reply = ask(client, "EVAL \"redis.call('incr', 'a') return redis.call('incr', 'b')\" 0");
     assert!(
         reply.contains("non local key")
-            && reply.contains("one hash tag")
+            && reply.contains("the same hash tag")
             && reply.ends_with("earlier writes stay"),
         "{reply}"
     );

@@ -53,8 +53,7 @@ async fn slots_wait_for_a_new_load_balancer_and_a_failover_does_not() -> Result<
     for behind in ["shop-1-0", "shop-1-1"] {
         balance(&kind, behind).await?;
     }
-    let is_waiting =
-        |view: &View| view.status.ready == "4/4" && tells(view, "clients from outside can reach");
+    let is_waiting = |view: &View| view.status.ready == "4/4" && tells(view, "external clients can reach");
     let view = kind.wait("slots that wait", SETTLE_WITHIN, is_waiting).await?;
     assert_eq!(view.status.shards[0].slots, ["0-16383"]);
 
@@ -71,7 +70,7 @@ async fn slots_wait_for_a_new_load_balancer_and_a_failover_does_not() -> Result<
     let is_waiting = |view: &View| {
         assert_eq!(view.status.shards[1].slots, moved.status.shards[1].slots, "{}", view.summary());
         view.status.observed_generation == view.metadata.generation
-            && tells(view, "clients from outside can reach")
+            && tells(view, "external clients can reach")
     };
     kind.wait("slots that wait for old pods", SETTLE_WITHIN, is_waiting).await.map(drop)
 }

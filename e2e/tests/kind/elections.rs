@@ -184,11 +184,11 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
         match round % 5 {
             0 => {
                 let printed = kind.switchover(shard, None).await?;
-                assert!(printed.contains("leads") && !printed.contains(master), "{printed}");
+                assert!(printed.contains("is the master") && !printed.contains(master), "{printed}");
             }
             1 => {
                 let printed = kind.switchover(shard, Some(replica)).await?;
-                assert_eq!(printed, format!("shard {shard}: {replica} leads\n"));
+                assert_eq!(printed, format!("shard {shard}: {replica} is the master\n"));
             }
             _ => annotate(&kind, shard, replica).await?,
         }

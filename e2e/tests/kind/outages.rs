@@ -201,7 +201,10 @@ async fn alone_an_old_status_is_not_shown_as_the_present_one() -> Result<()> {
     let (shown, _) = as_user(&kind, &viewer, &["status"]).await?;
     assert!(shown.starts_with("NAME"), "{shown}");
     let (shown, _) = as_user(&kind, person, &["status"]).await?;
-    assert!(shown.starts_with("Warning: the status may be old") && shown.contains("leaseReaders"), "{shown}");
+    assert!(
+        shown.starts_with("Warning: the status may be stale") && shown.contains("leaseReaders"),
+        "{shown}"
+    );
 
     let absent = NoOperator::begin(&kind).await?;
     let scale = ["scale", "statefulset", "shop-0", "--replicas=0", "-n", kind.namespace()];
@@ -212,7 +215,7 @@ async fn alone_an_old_status_is_not_shown_as_the_present_one() -> Result<()> {
     .await?;
     let (shown, _) = as_user(&kind, &viewer, &["status"]).await?;
     println!("{shown}\n{}", kind.view().await?.summary());
-    assert!(shown.starts_with("Warning: no operator has acted since "), "{shown}");
+    assert!(shown.starts_with("Warning: no operator has been active since "), "{shown}");
     assert_eq!(kind.view().await?.condition("Ready").unwrap().status, "Unknown");
     let (json, _) = as_user(&kind, &viewer, &["status", "shop", "-o", "json"]).await?;
     let caveats = serde_json::from_str::<Value>(&json).unwrap()["caveats"].take();

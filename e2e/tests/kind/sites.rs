@@ -195,7 +195,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
 
     let active = json!({"self": "eu", "mode": "ActiveActive", "primary": "eu", "peers": []});
     let refusal = sites[0].change(|spec| spec["sites"] = active).await.unwrap_err();
-    assert!(refusal.to_string().contains("cannot become ActiveActive"), "{refusal}");
+    assert!(refusal.to_string().contains("cannot be changed to or from ActiveActive"), "{refusal}");
 
     let pods = [sites[0].pod_uids().await?, sites[1].pod_uids().await?];
     for own in 0..2 {
@@ -258,11 +258,11 @@ fn forbidden_changes() -> [(&'static str, Value, &'static str); 8] {
     let alone = |own: &str| json!({"self": own, "mode": "ActiveActive", "primary": "eu", "peers": []});
     let peer = json!({"name": "us", "address": "us.example:6379", "secretRef": {"name": "us"}});
     [
-        ("sites", Value::Null, "spec.sites.mode cannot become"),
+        ("sites", Value::Null, "spec.sites.mode cannot be changed to or from"),
         (
             "sites",
             json!({"self": "eu", "mode": "Standby", "primary": "eu", "peers": [peer]}),
-            "spec.sites.mode cannot become",
+            "spec.sites.mode cannot be changed to or from",
         ),
         ("sites", alone("ap"), "spec.sites.self cannot be changed with"),
         ("keyGroups", json!([{"prefix": "rq:"}]), "spec.keyGroups cannot be changed with"),

@@ -126,7 +126,7 @@ async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_i
     assert!(!kind.view().await?.holds("Ready"));
     let planned = plan(&kind, &with(json!({"state": "Paused", "config": {"tcp-backlog": 128}}))).await?;
     assert!(
-        planned.contains("no object would change") && planned.contains("the change of spec.config"),
+        planned.contains("no object would change") && planned.contains("the change to spec.config"),
         "{planned}"
     );
 
@@ -141,7 +141,7 @@ async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_i
         Ok(if now.len() == 2 && now.iter().any(leads) { Ok(()) } else { Err(view.summary()) })
     })
     .await?;
-    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("the number of nodes of shard 0"));
+    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("the scaling of shard 0"));
     assert!(uids::<Pod>(&kind).await?.iter().all(|(name, uid)| pods[name] == *uid));
 
     kind.apply(&with(json!({"config": {"tcp-backlog": 256}}))).await?;

@@ -113,7 +113,7 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     let ledger = finish(&local, writers).await?;
     drop(local);
     let error = export(&store, &["--time", &shown(old_ms)]).err().expect("an error").to_string();
-    assert!(error.contains("its first moment is"), "{error}");
+    assert!(error.contains("its first recovery point is"), "{error}");
     let from_ms = times_in(&store.kv_backup(&["list"])?)[0];
     assert!(from_ms <= now_ms() - RETENTION_MS, "the span begins only at {}", shown(from_ms));
     check(&ledger, &export(&store, &["--time", &shown(from_ms)])?);

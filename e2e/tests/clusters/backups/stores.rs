@@ -32,7 +32,7 @@ async fn round_trip(mut store: Store) -> Result<()> {
     let local = Local::up(&restored::restoring(&store, size, json!({}))).await?;
     check(&ledger, &restored::of_cluster(&local, size).await?);
     for (key, why) in
-        [(None, "there is no key"), (Some("another key of thirty-two characters"), "another key")]
+        [(None, "no key is configured"), (Some("another key of thirty-two characters"), "another key")]
     {
         store.key = key;
         let error = export(&store, &[]).err().expect("an error").to_string();

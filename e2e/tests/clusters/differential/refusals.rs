@@ -1,4 +1,4 @@
-//! Requests that the proxy may reject even though a standalone server accepts them. docs/proxy.md lists their
+//! Requests that the proxy may reject even though a standalone server accepts them. docs/reference/proxy.md lists their
 //! errors.
 
 use std::collections::BTreeSet;
@@ -43,7 +43,7 @@ const ON_ALL_KEYS: [&str; 7] = ["KEYS", "SCAN", "DBSIZE", "RANDOMKEY", "FLUSHDB"
 
 /// Panics unless the table in the docs has exactly these errors.
 pub fn check_docs() {
-    let docs = include_str!("../../../../docs/proxy.md");
+    let docs = include_str!("../../../../docs/reference/proxy.md");
     let (_, table) =
         docs.split_once("| refused on several shards | the error contains |").expect("the table");
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));

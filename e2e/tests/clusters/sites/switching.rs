@@ -137,7 +137,7 @@ async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u
     count
 }
 
-/// Also prints the figures of docs/sites.md.
+/// Also prints the figures of docs/reference/performance.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_shards_to_five_over_a_slow_line_with_failovers_and_many_switchovers() -> Result<()> {
     let sizes = [Size { shards: 3, nodes: 2 }, Size { shards: 5, nodes: 2 }];
