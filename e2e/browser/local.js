@@ -67,7 +67,7 @@ test("a node that hangs is named, and the others are shown meanwhile", async () 
   try {
     await openView(page, "Load");
     const nodes = page.getByRole("region", { name: "Nodes" });
-    await page.getByText(/shop-2-1 cannot be reached: no answer/).waitFor();
+    await page.getByText(/shop-2-1 cannot be reached: no reply/).waitFor();
     await nodes.getByRole("row").nth(5).waitFor();
     assert.equal(await nodes.getByText(replica.node).count(), 0);
   } finally {
