@@ -15,17 +15,17 @@ struct Group {
     is_v2: bool,
 }
 
-/// A tree of control groups, as this process sees it.
+/// A mounted cgroup hierarchy, as seen by this process.
 struct Tree<'a> {
-    /// What `/proc/self/cgroup` calls it: a controller of version 1, or nothing for version 2.
+    /// The hierarchy's name in `/proc/self/cgroup`: a controller for v1, or empty for v2.
     name: &'a str,
-    /// The group at the top of the tree.
+    /// The cgroup at the root of the mount.
     top: &'a str,
     mounted: &'a str,
 }
 
 impl<'a> Tree<'a> {
-    /// Reads a line of `mountinfo`. `None` if the tree cannot have the controller.
+    /// Parses a `mountinfo` line. Returns `None` if the mount cannot provide `controller`.
     fn of(line: &'a str, controller: &'a str) -> Option<Self> {
         let (place, kind) = line.split_once(" - ")?;
         let mut place = place.split(' ').skip(3);
@@ -46,7 +46,7 @@ impl<'a> Tree<'a> {
             let (controllers, path) = rest.split_once(':')?;
             controllers.split(',').any(|controller| controller == self.name).then_some(path)
         });
-        // A group outside of the mounted part is not visible. The top group is then the nearest one.
+        // A cgroup outside the mounted subtree is not visible, so fall back to the root of the mount.
         let below = named.and_then(|path| Path::new(path).strip_prefix(self.top).ok());
         let below = below.filter(|path| !path.starts_with("..")).unwrap_or(Path::new(""));
         let top = root.join(self.mounted.trim_start_matches('/'));
@@ -54,7 +54,8 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// The groups in which a controller can limit this process, the nearest first. `root` is the root directory of the system's files.
+/// Returns the cgroups through which `controller` can limit this process, innermost first. `root` is the
+/// filesystem root.
 fn around(root: &Path, controller: &str) -> Vec<Group> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let (mounts, own) = (read("proc/self/mountinfo"), read("proc/self/cgroup"));
@@ -67,7 +68,7 @@ fn around(root: &Path, controller: &str) -> Vec<Group> {
     groups
 }
 
-/// The whole processors of the lowest CPU limit; `None` if there is no limit.
+/// Returns the lowest CPU limit, rounded down to whole CPUs, or `None` if there is no limit.
 #[doc(hidden)]
 #[must_use]
 pub fn cpu_limit(root: &Path) -> Option<usize> {
@@ -88,7 +89,7 @@ pub fn cpu_limit(root: &Path) -> Option<usize> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A directory with these files of the system.
+    /// Creates a fake filesystem root that contains `files`.
     pub(crate) fn system(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {

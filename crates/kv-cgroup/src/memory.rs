@@ -1,6 +1,6 @@
-//! The memory that control groups leave to this process. Containers are limited by them, and can be nested.
+//! Reads the memory limit and free memory of this process's cgroups, which may be nested.
 //!
-//! Source: "Control Group v2" and "Memory Resource Controller" (v1) of the kernel's documentation.
+//! Source: "Control Group v2" and "Memory Resource Controller" (v1) in the kernel documentation.
 
 use std::path::Path;
 
@@ -16,13 +16,13 @@ pub struct Memory {
     pub free: u64,
 }
 
-/// The names of the files in one version of control groups.
+/// The file names used by one cgroup version.
 struct Version {
     limit: &'static str,
     usage: &'static str,
-    /// Memory that the kernel reclaims before it ends a process: cached files, and its records of them.
+    /// Memory that the kernel reclaims before it OOM-kills a process: the page cache and reclaimable slab.
     caches: &'static [&'static str],
-    /// The file with the size of those records, where `memory.stat` lacks it.
+    /// The file that reports kernel memory usage, if `memory.stat` does not.
     kernel: Option<&'static str>,
 }
 
@@ -40,8 +40,8 @@ const V2: Version = Version {
     kernel: None,
 };
 
-/// The lowest limit and the least free memory among the cgroups of this process, or `None` without a limit.
-/// `root` is the root directory of the system's files.
+/// Returns the lowest limit and the lowest free memory across this process's cgroups, or `None` if there is
+/// no limit. `root` is the filesystem root.
 #[must_use]
 pub fn memory(root: &Path) -> Option<Memory> {
     let groups = crate::around(root, "memory").into_iter();

@@ -7,8 +7,7 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 use super::CommandError;
 use crate::resp::{parse_f64, parse_i64};
 
-/// The arguments of a request, beginning with the command's name. Their number fits the command's arity, which was
-/// checked before.
+/// The arguments of a request, starting with the command name. The arity has already been checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a>(&'a [&'a [u8]]);
 
@@ -20,7 +19,7 @@ impl<'a> Args<'a> {
         Self(args)
     }
 
-    /// Number of arguments, the name included.
+    /// Number of arguments, including the command name.
     #[inline]
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a request has a name")]
@@ -56,14 +55,14 @@ impl<'a> Args<'a> {
         self.0
     }
 
-    /// Whether the argument at `index` is `word`, whatever the case.
+    /// Whether the argument at `index` equals `word`, ignoring case.
     #[inline]
     #[must_use]
     pub fn is(&self, index: usize, word: &str) -> bool {
         self.at(index).eq_ignore_ascii_case(word.as_bytes())
     }
 
-    /// The value that belongs to the word at `index`, whatever the case.
+    /// Looks up the argument at `index` in `words`, ignoring case, and returns the associated value.
     pub(super) fn choice<T, const N: usize>(&self, index: usize, words: [(&str, T); N]) -> Option<T> {
         words.into_iter().find(|(word, _)| self.is(index, word)).map(|(_, value)| value)
     }

@@ -1,4 +1,4 @@
-//! BITFIELD: numbers of any width within a string.
+//! BITFIELD: arbitrary-width integers stored in a string.
 
 use super::bitmaps::bit_offset;
 use super::row::{Access, KeyFlags, Need};
@@ -32,11 +32,11 @@ enum Action {
     Add(i64),
 }
 
-/// A number in a string.
+/// An integer field within a string.
 #[derive(Clone, Copy, Debug)]
 struct Field {
     signed: bool,
-    /// The width in bits: 1 to 64, or 1 to 63 without a sign.
+    /// The width in bits: 1 to 64 if signed, 1 to 63 if unsigned.
     width: u32,
     /// The offset of the first bit.
     offset: usize,
@@ -50,7 +50,8 @@ struct Step {
 }
 
 impl Field {
-    /// Reads a field: its type such as `u8` or `i16`, and its offset in bits, or, after `#`, in multiples of the width.
+    /// Parses a field type such as `u8` or `i16`, and an offset. The offset is in bits, or in multiples of
+    /// the width if prefixed with `#`.
     fn parse(ctx: &Ctx<'_>, kind: &[u8], offset: &[u8]) -> Result<Self, CommandError> {
         const INVALID: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
         let invalid = || CommandError::text(INVALID);
@@ -86,7 +87,7 @@ impl Field {
         (1 << self.width) - 1
     }
 
-    /// The 16 bytes from the first byte of the field on, with zeros after the end of the string.
+    /// The 16 bytes starting at the field's first byte, zero-padded past the end of the string.
     fn window(self, bytes: &[u8]) -> u128 {
         let bytes = bytes.get(self.offset / 8..).unwrap_or_default();
         let mut window = [0; 16];
@@ -203,7 +204,7 @@ fn bitfield_ro(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     read(ctx, args, &steps)
 }
 
-/// Without SET and INCRBY, BITFIELD needs no right to write.
+/// BITFIELD needs write permission only if it includes SET or INCRBY.
 fn access_of_bitfield(args: Args<'_>) -> Option<Access> {
     let writes = (2..args.len()).any(|index| args.is(index, "SET") || args.is(index, "INCRBY"));
     (!writes).then_some(Access { need: Need::Value, flags: KeyFlags::RO | KeyFlags::ACCESS })
@@ -215,7 +216,8 @@ fn bitfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let Some(end) = written.map(|step| step.field.end()).max() else { return read(ctx, args, &steps) };
     ctx.check_length(end)?;
     let (at, key) = (ctx.at(), args.at(1));
-    // As in Redis, the string grows up to the last bit that might be written, even if no number fits.
+    // As in Redis, the string grows to cover the last bit that might be written, even if every write fails on
+    // overflow.
     let added = end.saturating_sub(ctx.keyspace.read_str(at, key)?.map_or(0, <[u8]>::len));
     ctx.reply.ensure(added)?;
     let grows = added > 0;

@@ -1,4 +1,4 @@
-//! Strings as rows of bits. The first bit is the highest bit of the first byte.
+//! Bitmap commands, which treat a string as a bit array. Bit 0 is the most significant bit of the first byte.
 
 use std::ops::Range;
 
@@ -17,11 +17,11 @@ crate::commands! { DataHandler, Bitmap;
     "bitcount" -2 [READONLY] => bitcount, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
         summary: "Counts the number of set bits (population counting) in a string.",
         usage: "key [start [end [BYTE | BIT]]]", since: "2.6.0", complexity: "O(N) for N bytes in the range.",
-        history: ["7.0.0" "The range can count bits: BYTE or BIT.", "8.0.0" "The end of the range can be left out."];
+        history: ["7.0.0" "New options: BYTE and BIT, which set the unit of the range.", "8.0.0" "The end of the range is optional."];
     "bitpos" -3 [READONLY] => bitpos, keys: FIRST [Value(RO ACCESS)], acl: [BITMAP], proxy: Forward,
         summary: "Finds the first set (1) or clear (0) bit in a string.", usage: "key bit [start [end [BYTE | BIT]]]",
         since: "2.8.7", complexity: "O(N) for N bytes in the range.",
-        history: ["7.0.0" "The range can count bits: BYTE or BIT."];
+        history: ["7.0.0" "New options: BYTE and BIT, which set the unit of the range."];
     "bitop" -4 [WRITE DENYOOM LOOKUP] => bitop,
         keys: Range { first: 2, last: -1, step: 1 } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [BITMAP],
         proxy: Forward, merge: Whole,
@@ -33,7 +33,7 @@ crate::commands! { DataHandler, Bitmap;
 /// How many bytes are compared at a time.
 const BLOCK: usize = 64;
 
-/// Reads the offset of a bit.
+/// Parses a bit offset.
 pub(super) fn bit_offset(ctx: &Ctx<'_>, text: &[u8]) -> Result<usize, CommandError> {
     let offset = parse_i64(text).and_then(|offset| usize::try_from(offset).ok());
     offset
@@ -76,7 +76,7 @@ fn getbit(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The options `[start [end [BYTE | BIT]]]`, which choose a part of a string.
+/// The `[start [end [BYTE | BIT]]]` arguments, which select a range of a string.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     start: i64,
@@ -158,7 +158,7 @@ fn bitpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     let position = match ctx.keyspace.read_str(at, args.at(1))? {
         None if set => None,
-        None => Some(0), // no key is as good as clear bits without end
+        None => Some(0), // a missing key reads as all zeros
         Some(bytes) => {
             let range = span.of(bytes.len());
             let after = (!set && span.end.is_none() && !range.is_empty()).then_some(bytes.len() * 8);
@@ -196,7 +196,7 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         let other = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
         let len = result.len().max(other.len());
         result.resize(len, 0);
-        // A shorter string counts as if zeros followed it.
+        // Shorter strings are zero-padded.
         let other = other.iter().copied().chain(std::iter::repeat(0));
         result.iter_mut().zip(other).for_each(|(byte, other)| *byte = combine(*byte, other));
     }
@@ -207,7 +207,8 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// `BITOP DIFF | DIFF1 | ANDOR | ONE`. The result is replicated, because only Redis from 8.2 on knows these.
+/// `BITOP DIFF | DIFF1 | ANDOR | ONE`. Replicates the result, because only Redis 8.2 and later support these
+/// operators.
 fn compare_bits(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let name = String::from_utf8_lossy(args.at(1)).to_ascii_uppercase();
     if name != "ONE" && args.len() < 5 {
@@ -217,7 +218,7 @@ fn compare_bits(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let at = ctx.at();
     let mut result = ctx.keyspace.read_str(at, args.at(3))?.unwrap_or_default().to_vec();
-    // For each byte, the bits that any of the other keys has, and those that several have.
+    // For each byte: the bits set in at least one of the other keys, and the bits set in more than one.
     let mut others: Vec<(u8, u8)> = vec![(0, 0); result.len()];
     for key in args.from(4) {
         let other = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
@@ -260,7 +261,7 @@ fn store(ctx: &mut Ctx<'_>, key: &[u8], result: &[u8]) {
 mod tests {
     use super::*;
 
-    /// Compares the results for random ranges with a loop over each bit.
+    /// Checks random ranges against a naive bit-by-bit loop.
     #[test]
     fn bits_are_counted_and_found_in_any_range() {
         let mut random = fastrand::Rng::with_seed(7);

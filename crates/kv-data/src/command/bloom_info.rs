@@ -1,12 +1,12 @@
-//! The reply to `BF.INFO` for the client libraries that cannot read the form of valkey-bloom. The node and the proxy share this
-//! module; other programs should not rely on it.
+//! Adapts the `BF.INFO` reply for client libraries that cannot parse the valkey-bloom format. This module is
+//! shared by the node and the proxy, and is not a stable API.
 
 use kv_wire::{Scanner, Token, Value};
 
 use super::Args;
 use crate::resp::{Protocol, Reply};
 
-/// The options and the fields that RedisBloom has.
+/// The options that RedisBloom supports, with their field names.
 const FIELDS: [(&str, &str); 5] = [
     ("CAPACITY", "Capacity"),
     ("SIZE", "Size"),
@@ -15,7 +15,7 @@ const FIELDS: [(&str, &str); 5] = [
     ("EXPANSION", "Expansion rate"),
 ];
 
-/// How a reply differs from that of valkey-bloom.
+/// A reply format that differs from valkey-bloom's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Form {
@@ -23,15 +23,15 @@ pub enum Form {
     Map,
     /// Only the fields of RedisBloom, as a map in RESP3.
     RedisBloom,
-    /// The value of this field in a list, or with its name in a map in RESP3.
+    /// A single field: a one-element array in RESP2, or a map from name to value in RESP3.
     Field(&'static str),
 }
 
 impl Form {
-    /// The form for a request of a client with this `LIB-NAME`. `None` if the client reads the reply as it is.
+    /// Picks the format for a client with this `LIB-NAME`. Returns `None` if the reply needs no conversion.
     #[must_use]
     pub fn of(library: &str, args: Args<'_>) -> Option<Self> {
-        // Libraries add details in brackets: `go-redis(,go1.26)`.
+        // Libraries append details in parentheses: `go-redis(,go1.26)`.
         match (library.split('(').next()?, args.len()) {
             ("node-redis" | "redis-py", 2) => Some(Self::Map),
             ("go-redis", 2) => Some(Self::RedisBloom),
@@ -42,7 +42,8 @@ impl Form {
         }
     }
 
-    /// A reply in this form. `None` if it stays as it is, as an error does.
+    /// Converts a reply to this format. Returns `None` for replies that pass through unchanged, such as
+    /// errors.
     #[must_use]
     pub fn apply(self, mut reply: &[u8], protocol: Protocol) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();

@@ -1,4 +1,5 @@
-//! Bloom filters, with the replies of valkey-bloom. A new filter is replicated with all of its properties.
+//! Bloom filter commands, compatible with valkey-bloom. A new filter is replicated with all of its
+//! properties.
 
 use std::str::FromStr;
 
@@ -11,45 +12,45 @@ use crate::rdb::{bloom_header, bloom_of_header, decode_bloom};
 crate::commands! { DataHandler, Bloom;
     "bf.add" 3 [WRITE DENYOOM FAST] => add, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds an item to a Bloom filter, which is created if it does not exist.", usage: "key item",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
+        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
     "bf.madd" -3 [WRITE DENYOOM FAST] => madd, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
         summary: "Adds items to a Bloom filter, which is created if it does not exist.", usage: "key item...",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
+        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
     "bf.insert" -2 [WRITE DENYOOM FAST] => insert, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
         summary: "Adds items to a Bloom filter, which may be created with the given properties.",
         usage: "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION factor] [SEED seed] [TIGHTENING ratio] [VALIDATESCALETO count] [NONSCALING] [NOCREATE] [ITEMS item...]",
-        since: "8.0.0", complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
+        since: "8.0.0", complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
     "bf.reserve" -4 [WRITE DENYOOM FAST] => reserve, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
         summary: "Creates an empty Bloom filter.", usage: "key error-rate capacity [EXPANSION factor | NONSCALING]",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
     "bf.load" 3 [WRITE DENYOOM] => load, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward, merge: Primary,
-        summary: "Creates a Bloom filter from the form that valkey-bloom has in its files.", usage: "key filter",
+        summary: "Creates a Bloom filter from its valkey-bloom serialization.", usage: "key filter",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
     "bf.loadchunk" 4 [WRITE DENYOOM] => loadchunk, keys: FIRST [Value(RW INSERT)], acl: [BLOOM], proxy: Forward,
         merge: Primary,
-        summary: "Restores a part of a Bloom filter that BF.SCANDUMP has given.", usage: "key position chunk",
+        summary: "Restores a Bloom filter chunk returned by BF.SCANDUMP.", usage: "key position chunk",
         since: "8.0.0", complexity: "O(N) for a value of N bytes.";
     "bf.scandump" 3 [READONLY] => scandump, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
-        summary: "Returns a Bloom filter part by part.", usage: "key position", since: "8.0.0",
+        summary: "Dumps a Bloom filter incrementally, in chunks.", usage: "key position", since: "8.0.0",
         complexity: "O(N) for a value of N bytes.";
     "bf.exists" 3 [READONLY FAST] => exists, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns whether an item may have been added to a Bloom filter.", usage: "key item", since: "8.0.0",
-        complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
+        complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
     "bf.mexists" -3 [READONLY FAST] => mexists, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns whether items may have been added to a Bloom filter.", usage: "key item...", since: "8.0.0",
-        complexity: "O(N * L * K) for N items, L arrays of bits, and K hashes.";
+        complexity: "O(N * L * K) for N items, L sub-filters, and K hashes.";
     "bf.card" 2 [READONLY FAST] => card, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Returns the number of items that were added to a Bloom filter.", usage: "key", since: "8.0.0",
-        complexity: "O(L) for L arrays of bits.";
+        complexity: "O(L) for L sub-filters.";
     "bf.info" -2 [READONLY FAST] => info, keys: FIRST [Value(RO ACCESS)], acl: [BLOOM], proxy: Forward,
         summary: "Describes a Bloom filter.",
         usage: "key [CAPACITY | SIZE | FILTERS | ITEMS | ERROR | EXPANSION | TIGHTENING | MAXSCALEDCAPACITY]",
-        since: "8.0.0", complexity: "O(L) for L arrays of bits.";
+        since: "8.0.0", complexity: "O(L) for L sub-filters.";
 }
 
-/// The most bytes of a filter of a master, which may have another limit.
+/// Maximum size in bytes of a filter replicated from a master, whose configured limit may differ from ours.
 const MOST_OBEYED: usize = u32::MAX as usize;
 
 impl From<BloomError> for CommandError {
@@ -62,7 +63,7 @@ fn most_bytes(ctx: &Ctx<'_>) -> usize {
     if ctx.settings.obeys { MOST_OBEYED } else { ctx.keyspace.tuning().bloom_bytes.min(MOST_OBEYED) }
 }
 
-/// Refuses a filter that is larger than a client may make one.
+/// Rejects a filter that exceeds the size limit.
 pub(super) fn check_size(ctx: &Ctx<'_>, bloom: &Bloom) -> CommandResult {
     if bloom.memory() > most_bytes(ctx) { Err(BloomError::TooLarge.into()) } else { Ok(()) }
 }
@@ -79,7 +80,7 @@ fn number<T: FromStr>(word: &[u8]) -> Option<T> {
     std::str::from_utf8(word).ok()?.parse().ok()
 }
 
-/// A number between 0 and 1. `name` is what errors call it.
+/// Parses a rate strictly between 0 and 1. `name` is used in error messages.
 fn rate(word: &[u8], name: &str) -> Result<f64, CommandError> {
     match number::<f64>(word) {
         Some(rate) if rate > 0.0 && rate < 1.0 => Ok(rate),
@@ -100,8 +101,8 @@ fn expansion(word: &[u8]) -> Result<u32, CommandError> {
     number(word).filter(|factor| *factor > 0).ok_or(CommandError::text("ERR bad expansion"))
 }
 
-/// The properties that the directives give a new filter. Only RedisBloom replicates a new filter without a seed. Its
-/// filters get the same bits here, and so the same on all nodes.
+/// The configured defaults for a new filter. Only RedisBloom replicates a new filter without a seed, so such
+/// filters use its hashing scheme and have identical bits on all nodes.
 fn usual(ctx: &mut Ctx<'_>) -> Plan {
     if ctx.settings.obeys {
         return Plan { scheme: Scheme::Redis, ..Plan::default() };
@@ -113,8 +114,8 @@ fn usual(ctx: &mut Ctx<'_>) -> Plan {
     plan
 }
 
-/// Adds items to the filter at `key`; a missing one is created by `plan`. Returns for each item whether it was new, up to
-/// the first one that does not fit.
+/// Adds items to the filter at `key`, creating it from `plan` if it is missing. Returns whether each item was
+/// new, stopping at the first item that does not fit.
 fn add_items(
     ctx: &mut Ctx<'_>,
     key: &[u8],
@@ -144,7 +145,7 @@ fn add_items(
     ctx.changed(key, event, added.len() + usize::from(created.is_some()));
     match created {
         Some(plan) => replicate_creation(ctx, key, &plan, &added),
-        // A replica has another limit, so it must not get the items that were refused.
+        // Replicas use a different size limit, so rejected items must not be replicated.
         None if !added.is_empty() && outcomes.last().is_some_and(Result::is_err) => {
             ctx.effects.replicate(&[&[b"BF.MADD", key], &added[..]].concat());
         }
@@ -180,7 +181,7 @@ fn reply_outcomes(ctx: &mut Ctx<'_>, outcomes: &[Result<bool, BloomError>]) {
 fn add(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let plan = usual(ctx);
     let outcome = add_items(ctx, args.at(1), Some(plan), args.from(2))?.pop();
-    // RedisBloom replicates the command even if it has refused the item.
+    // RedisBloom replicates the command even if it rejected the item.
     let is_new = outcome.filter(|it| !(ctx.settings.obeys && *it == Err(BloomError::Full))).transpose()?;
     ctx.reply.one_or_zero(is_new == Some(true));
     Ok(())
@@ -228,7 +229,8 @@ fn load(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The position of BF.SCANDUMP and BF.LOADCHUNK. The header ends at 1, and each chunk as many later as it has bytes.
+/// Parses the cursor of BF.SCANDUMP and BF.LOADCHUNK. The cursor is 1 after the header, and each chunk
+/// advances it by its length in bytes.
 fn position(args: Args<'_>) -> Result<usize, CommandError> {
     let position = args.integer(2).map_err(|_| CommandError::text("ERR Second argument must be numeric"))?;
     Ok(usize::try_from(position).unwrap_or(usize::MAX))
@@ -236,7 +238,7 @@ fn position(args: Args<'_>) -> Result<usize, CommandError> {
 
 /// `BF.SCANDUMP key position`
 fn scandump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    /// The most bytes of a chunk.
+    /// Maximum chunk size in bytes.
     const CHUNK: usize = 1 << 20;
     let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (next, chunk) = match position(args)? {
@@ -304,7 +306,7 @@ fn insert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Refuses a plan whose filter could never take `wanted` items.
+/// Rejects a plan whose filter could never scale to `wanted` items.
 fn check_reach(plan: &Plan, wanted: u64, most: usize) -> CommandResult {
     Err(CommandError::text(match plan.reach(most) {
         _ if plan.expansion == 0 => "ERR cannot use NONSCALING and VALIDATESCALETO options together",
@@ -335,7 +337,7 @@ fn card(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// A value of BF.INFO.
+/// A field value in the BF.INFO reply.
 enum Fact {
     Count(u64),
     Rate(f64),
@@ -350,7 +352,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let most = most_bytes(ctx);
     let bloom = ctx.keyspace.read::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (plan, grows) = (bloom.plan(), bloom.plan().expansion > 0);
-    // The fields of RedisBloom come first, in its order: some of its clients read them by their place.
+    // RedisBloom's fields come first and in the same order, because some clients read them by position.
     let mut facts = vec![
         ("CAPACITY", "Capacity", Fact::Count(bloom.capacity())),
         ("SIZE", "Size", Fact::Count(bloom.memory() as u64)),

@@ -1,4 +1,5 @@
-//! The conditions of SET and DELEX on the value that a key has, and DIGEST, which gives the hash for two of them.
+//! The compare-and-set conditions of SET and DELEX, and the DIGEST command, which returns the hash used by
+//! IFDEQ and IFDNE.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,7 +23,7 @@ pub(super) struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// The condition whose word is at `index`, if there is one.
+    /// Parses the condition whose keyword is at `index`, if any.
     pub(super) fn at(args: Args<'a>, index: usize) -> Option<Self> {
         let words =
             [("IFEQ", false, true), ("IFNE", false, false), ("IFDEQ", true, true), ("IFDNE", true, false)];
@@ -30,7 +31,7 @@ impl<'a> Comparison<'a> {
         Some(Self { operand: args.get(index + 1)?, by_digest, wants_equal })
     }
 
-    /// Whether the condition holds for a key with this value. A missing key equals nothing.
+    /// Whether `value` satisfies the condition. A missing key never compares equal.
     pub(super) fn holds(self, value: Option<&[u8]>) -> Result<bool, CommandError> {
         let is_equal = match value {
             None => false,

@@ -1,4 +1,4 @@
-//! Strings as numbers.
+//! Counter commands: INCR, DECR and their variants.
 
 use super::decimal::{NoSum, sum};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
@@ -61,7 +61,7 @@ fn incrbyfloat(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     })?;
     ctx.keyspace.set_str(at, key, after.as_bytes(), Expire::Keep);
     ctx.changed(key, Event::String("incrbyfloat"), 1);
-    // Replicates the result, so that a replica with other arithmetic gets the same value.
+    // Replicate the result, so that a replica with different floating-point arithmetic stores the same value.
     ctx.effects.replicate(&[b"SET", key, after.as_bytes(), b"KEEPTTL"]);
     ctx.reply.bulk(after.as_bytes());
     Ok(())

@@ -20,17 +20,18 @@ impl From<Shortfall> for CommandError {
 }
 
 impl Ctx<'_> {
-    /// The memory that the value of a key takes; 0 if the key does not exist.
+    /// Memory used by a key's value, or 0 if the key does not exist.
     pub(super) fn value_bytes(&self, key: &[u8]) -> usize {
         self.keyspace.peek(self.at(), key).map_or(0, |entry| entry.value.memory())
     }
 
-    /// The database and the time of the command.
+    /// The command's database and timestamp.
     pub(super) fn at(&self) -> At {
         At { db: self.db, now: self.now }
     }
 
-    /// Records `count` changes of a key, and their event if there are any. Without changes nothing is replicated.
+    /// Records `count` changes to a key, plus `event` if `count` is nonzero. A command that records no
+    /// changes is not replicated.
     #[inline]
     pub(super) fn changed(&mut self, key: &[u8], event: Event, count: usize) {
         self.effects.changed(count);
@@ -47,7 +48,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// A collection is deleted with its last element, so that event is followed by `del`.
+    /// Records an event, followed by `del` if the command emptied the collection.
     #[cold]
     fn note_event(&mut self, db: usize, key: &[u8], event: Event) {
         self.effects.note(db, key, event);
@@ -65,7 +66,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Records the members that a command with [`Merge::Taken`](super::row::Merge::Taken) removes, if another site has to know.
+    /// At an active-active site, records which members a [`Merge::Taken`](super::row::Merge::Taken) command
+    /// removes, for the other sites.
     #[inline]
     pub(super) fn note_taken(&mut self, key: &[u8], members: impl FnOnce(&Self) -> Vec<Box<[u8]>>) {
         if self.keyspace.is_active() {
@@ -79,12 +81,12 @@ impl Ctx<'_> {
         self.effects.wait(Wait { keys, kind, timeout_ms, args: None, past: Vec::new(), retry_ms: None });
     }
 
-    /// Replicates that the command has removed a key. `lazyfree-lazy-server-del` says how replicas free it.
+    /// Replicates the deletion of a key, as UNLINK or DEL depending on `lazyfree-lazy-server-del`.
     pub(super) fn replicate_removal(&mut self, key: &[u8]) {
         self.effects.replicate(&[if self.keyspace.lazily().server_del { b"UNLINK" } else { b"DEL" }, key]);
     }
 
-    /// Refuses a string of `len` bytes if that is too long.
+    /// Fails if a string of `len` bytes would exceed `proto-max-bulk-len`.
     pub(super) fn check_length(&self, len: usize) -> Result<(), CommandError> {
         if len > self.settings.max_bulk {
             return Err(CommandError::text("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
@@ -93,7 +95,7 @@ impl Ctx<'_> {
     }
 }
 
-/// The timeout at `index`, which clients give in seconds, in milliseconds. 0 means no timeout.
+/// Parses the timeout at `index` and converts it from seconds to milliseconds. 0 means no timeout.
 pub(super) fn timeout_ms(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
     let hexadecimal =
         || Some(u64::from_str_radix(args.text(index).ok()?.strip_prefix("0x")?, 16).ok()? as f64);
@@ -126,8 +128,8 @@ pub(super) fn length<C: Collection>(
     Ok(())
 }
 
-/// Turns the positions `start` to `stop`, both included, into a range within a sequence of `len`. Negative positions
-/// count from the end.
+/// Converts the inclusive indices `start` and `stop` to a range within a sequence of length `len`. Negative
+/// indices count from the end.
 pub(super) fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
     let from_end = |index: i64| {
         let len = i64::try_from(len).unwrap_or(i64::MAX);
@@ -138,8 +140,8 @@ pub(super) fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
     start..stop.max(start)
 }
 
-/// Like [`resolve_range`], but a `stop` before the first element counts as the first element. Redis does this for parts
-/// of strings.
+/// Like [`resolve_range`], but clamps a `stop` before the start to the first element, as Redis does for
+/// string ranges.
 pub(super) fn clamp_range(start: i64, stop: i64, len: usize) -> Range<usize> {
     let stop = if stop < 0 && stop.unsigned_abs() > len as u64 { 0 } else { stop };
     resolve_range(start, stop, len)
@@ -155,7 +157,7 @@ pub(super) fn resolve_index(index: i64, len: usize) -> Option<usize> {
     (position < len).then_some(position)
 }
 
-/// The `count` keys after the argument at `count_at`, and the index behind them.
+/// Returns the `count` keys that follow the argument at `count_at`, and the index of the next argument.
 pub(super) fn numbered_keys<'a>(
     args: Args<'a>,
     count_at: usize,
@@ -165,19 +167,20 @@ pub(super) fn numbered_keys<'a>(
     Ok((keys, count_at + 1 + count))
 }
 
-/// The argument at `index` as a count of at least one. `error` is the text of the error for anything else.
+/// Parses the argument at `index` as a positive count, or fails with the message `error`.
 pub(super) fn counted(args: Args<'_>, index: usize, error: &str) -> Result<usize, CommandError> {
     let count = args.integer(index).ok().and_then(|count| usize::try_from(count).ok());
     count.filter(|count| *count > 0).ok_or_else(|| CommandError::text(format!("ERR {error}")))
 }
 
-/// The keys of LMPOP and ZMPOP, and the index behind them. With `waits` a timeout comes first.
+/// Returns the keys of LMPOP or ZMPOP, and the index of the next argument. If `waits` is set, the first
+/// argument is a timeout.
 pub(super) fn pop_keys<'a>(args: Args<'a>, waits: bool) -> Result<(&'a [&'a [u8]], usize), CommandError> {
     let count_at = 1 + usize::from(waits);
     numbered_keys(args, count_at, counted(args, count_at, "numkeys should be greater than 0")?)
 }
 
-/// The count of LMPOP and ZMPOP: 1 unless there is a COUNT at `index`.
+/// Parses the COUNT option of LMPOP or ZMPOP at `index`. Defaults to 1.
 pub(super) fn pop_count(args: Args<'_>, mut index: usize) -> Result<usize, CommandError> {
     let mut count = None;
     while index < args.len() {
@@ -190,20 +193,20 @@ pub(super) fn pop_count(args: Args<'_>, mut index: usize) -> Result<usize, Comma
     Ok(count.unwrap_or(1))
 }
 
-/// The argument at `index` as a count that is not negative.
+/// Parses the argument at `index` as a non-negative count.
 pub(super) fn positive(args: Args<'_>, index: usize) -> Result<usize, CommandError> {
     let out_of_range = || CommandError::text("ERR value is out of range, must be positive");
     usize::try_from(args.integer(index).map_err(|_| out_of_range())?).map_err(|_| out_of_range())
 }
 
-/// The value of `option`, which is at `index`, as a limit. 0 means no limit.
+/// Parses the value of `option` at `index` as a limit. 0 means no limit.
 pub(super) fn limit(args: Args<'_>, index: usize, option: &str) -> Result<usize, CommandError> {
     let limit =
         positive(args, index).map_err(|_| CommandError::text(format!("ERR {option} can't be negative")))?;
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
-/// The argument at `index` as an integer whose sign can be changed.
+/// Parses the argument at `index` as an integer that can be negated without overflow.
 pub(super) fn negatable(args: Args<'_>, index: usize) -> Result<i64, CommandError> {
     let text = "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
     Some(args.integer(index)?).filter(|number| *number != i64::MIN).ok_or(CommandError::text(text))

@@ -1,25 +1,26 @@
-//! Sums of decimal numbers as INCRBYFLOAT and HINCRBYFLOAT show them.
+//! Decimal addition for INCRBYFLOAT and HINCRBYFLOAT.
 //!
-//! Redis adds 80-bit floats and shows 17 digits after the point, so that 0.1 and 0.2 make 0.3. To get the same, numbers
-//! that fit are added here exactly, as integers scaled by 10^17. All others are added as doubles.
+//! Redis adds 80-bit floats and prints 17 decimal places, so 0.1 + 0.2 yields 0.3. To match that, numbers are
+//! added exactly, as integers scaled by 10^17. Numbers that do not fit this representation are added as
+//! doubles.
 
 use crate::resp::parse_f64;
 
 const DIGITS: u32 = 17;
 const SCALE: i128 = 10i128.pow(DIGITS);
 
-/// Why two texts have no sum.
+/// Why an addition failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoSum {
-    /// The first text is no number.
+    /// The first operand is not a number.
     First,
-    /// The second text is no number.
+    /// The second operand is not a number.
     Second,
     /// The sum is infinite or not a number.
     NotFinite,
 }
 
-/// The sum of two numbers in Redis' notation.
+/// Adds two numbers and formats the result as Redis does.
 pub(super) fn sum(a: &[u8], b: &[u8]) -> Result<String, NoSum> {
     let second = parse_f64(b).ok_or(NoSum::Second)?;
     let first = parse_f64(a).ok_or(NoSum::First)?;
@@ -35,7 +36,8 @@ pub(super) fn sum(a: &[u8], b: &[u8]) -> Result<String, NoSum> {
     Ok(trimmed(format!("{sum:.17}")))
 }
 
-/// A number of the form `-12.5e3` times 10^17, if that is an integer and fits.
+/// Parses a number such as `-12.5e3` and scales it by 10^17. Returns `None` if the result is fractional or
+/// overflows.
 fn scaled(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
@@ -64,7 +66,7 @@ fn show(number: i128) -> String {
     trimmed(format!("{sign}{whole}.{fraction:017}"))
 }
 
-/// Removes zeros, and then a point, at the end of a number.
+/// Strips trailing zeros and a trailing decimal point.
 pub(super) fn trimmed(text: String) -> String {
     let text = text.trim_end_matches('0').trim_end_matches('.');
     if text == "-0" { "0".into() } else { text.into() }
@@ -76,7 +78,7 @@ mod tests {
 
     #[test]
     fn sums_are_those_of_redis() {
-        // Replies of a Redis 7.0 server to INCRBYFLOAT.
+        // The expected values are INCRBYFLOAT replies from Redis 7.0.
         for (a, b, expected) in [
             ("0.1", "0.2", "0.3"),
             ("10.50", "0.1", "10.6"),

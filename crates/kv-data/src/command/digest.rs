@@ -1,6 +1,6 @@
-//! A digest of data, equal to the one of Redis for the same data. It shows whether two servers hold the same data.
+//! Redis-compatible dataset digests, used to check whether two servers hold the same data.
 //!
-//! Source: `debug.c` of Redis.
+//! Source: Redis's `debug.c`.
 
 use sha1::{Digest as _, Sha1};
 
@@ -10,7 +10,7 @@ use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::{At, EntryRef, Keyspace, ValueRef};
 use crate::resp::format_shortest;
 
-/// A digest of 20 bytes. For data without an order, such as a set, it does not depend on the order of adding.
+/// A 20-byte digest. For unordered data such as sets, it is independent of insertion order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest([u8; 20]);
 
@@ -21,13 +21,13 @@ impl std::fmt::Display for Digest {
 }
 
 impl Digest {
-    /// Adds data that has no order.
+    /// Mixes in unordered data.
     fn add(&mut self, bytes: &[u8]) {
         let hash: [u8; 20] = Sha1::digest(bytes).into();
         self.0.iter_mut().zip(hash).for_each(|(byte, other)| *byte ^= other);
     }
 
-    /// Adds data whose position matters.
+    /// Mixes in ordered data.
     fn append(&mut self, bytes: &[u8]) {
         self.add(bytes);
         self.0 = Sha1::digest(self.0).into();
@@ -106,7 +106,7 @@ pub fn of_value(entry: &EntryRef<'_>) -> Digest {
     digest
 }
 
-/// The digest of all databases; that of no data if a value on disk cannot be read.
+/// The digest of all databases. Returns the empty digest if a value on disk cannot be read.
 #[must_use]
 pub fn of_all(keyspace: &Keyspace, now: u64) -> Digest {
     try_of_all(keyspace, now).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! DUMP and RESTORE: values as payloads that can be moved between servers.
+//! DUMP and RESTORE, which serialize values for transfer between servers.
 
 use super::data::invalid_expire;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, blooms};
@@ -74,7 +74,8 @@ impl Options {
     }
 }
 
-/// Refuses a value that a client could not make by other commands. A payload can be far smaller than its value.
+/// Rejects a value that exceeds the size limits that other commands enforce. A payload can be far smaller
+/// than the value it decodes to.
 fn check_limits(ctx: &Ctx<'_>, value: ValueRef<'_>) -> CommandResult {
     let longest = match value {
         ValueRef::Bloom(bloom) => return blooms::check_size(ctx, bloom),
@@ -121,11 +122,11 @@ fn restore(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         usage => ctx.keyspace.load(at, key, restored.value, expire_at, usage),
     }
     ctx.changed(key, Event::Generic("restore"), 1);
-    // Replicas may be a Redis of another version. If not all versions read the payload, the value is dumped again in
-    // the common form.
+    // Replicas may run a different Redis version. If some versions cannot read this payload, serialize the
+    // value again in a format that all of them support.
     let times_follow = key.len() <= dump::LONGEST_REPEATED_KEY;
     let common = match ctx.keyspace.find(at, key).map(|entry| entry.value) {
-        // No form of these is common, so the times follow as commands.
+        // Field TTLs have no portable encoding, so they are replicated as separate commands.
         Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0 && times_follow => {
             Some(dump::dump_without_times(hash))
         }

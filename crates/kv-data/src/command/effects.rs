@@ -1,4 +1,4 @@
-//! What a command did to the data. Replication, the append-only file and keyspace events are based on this.
+//! Records the changes that a command made. This drives replication, the AOF and keyspace notifications.
 
 use super::LongReply;
 use crate::keyspace::value::stream::Past;
@@ -9,33 +9,33 @@ pub type Argv = Vec<Vec<u8>>;
 /// A key, and members that were removed from it.
 pub(crate) type Taken = (Box<[u8]>, Vec<Box<[u8]>>);
 
-/// What a command waits for, if it found nothing and its client wants to wait.
+/// The condition that a blocking command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// The keys. The command runs again when one of them has a value.
+    /// The keys to block on. The command is retried when any of them has a value.
     pub keys: Vec<Box<[u8]>>,
     /// The name of the type that the value must have.
     pub kind: &'static str,
     /// The timeout in milliseconds; 0 means no timeout.
     pub timeout_ms: u64,
-    /// The command to run then, if it differs from the first one.
+    /// The command to retry, if it differs from the original.
     pub args: Option<Vec<Box<[u8]>>>,
     /// For streams: the entries of each key that the client already has. The client waits until there are newer ones.
     pub past: Vec<Past>,
-    /// The command also runs again after this many milliseconds, because time alone may bring it a result.
+    /// Also retry after this many milliseconds, because a result may become available without any write.
     pub retry_ms: Option<u64>,
 }
 
 impl Wait {
-    /// Whether the command fails when one of its keys is removed or gets another type. This is so for readers that
-    /// belong to a consumer group; other commands keep waiting.
+    /// Whether the command fails when one of its keys is deleted or changes type. Consumer group readers
+    /// fail; other commands stay blocked.
     #[must_use]
     pub fn needs_keys(&self) -> bool {
         matches!(self.past.first(), Some(Past::Delivered(_)))
     }
 }
 
-/// What a command did to a key: the class of a keyspace event, with its name.
+/// A keyspace event: its class and name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Class `g`, for keys of any type.
@@ -61,8 +61,9 @@ impl Event {
     pub const DEL: Self = Self::Generic("del");
 }
 
-/// What one command did. Effects are replicated, not choices. So a command whose result depends on time, chance or
-/// position uses [`Effects::replicate`] to name other commands that have the same effect everywhere.
+/// The effects of one command. Replication must be deterministic, so a command whose result depends on time,
+/// randomness or element order calls [`Effects::replicate`] to substitute commands that have the same effect
+/// on every node.
 #[derive(Debug, Default)]
 pub struct Effects {
     dirty: u64,
@@ -72,7 +73,7 @@ pub struct Effects {
     events: Vec<(usize, Box<[u8]>, Event)>,
     /// At an active-active site: the members that the command has chosen to remove, by key.
     taken: Vec<Taken>,
-    /// An earlier command, whose memory the next one uses again.
+    /// Buffers from an earlier command, kept for reuse.
     spare: Vec<Argv>,
 }
 
@@ -82,13 +83,13 @@ impl Effects {
         self.dirty += count as u64;
     }
 
-    /// Records the event of a key in the database `db`.
+    /// Records a keyspace event for `key` in database `db`.
     pub(crate) fn note(&mut self, db: usize, key: &[u8], event: Event) {
         self.events.push((db, key.into(), event));
     }
 
-    /// The events in their order, each with its database and key. They are recorded only while the keyspace
-    /// [notes touched keys](crate::keyspace::Keyspace::note_touched).
+    /// Takes the events in order, each with its database and key. Events are recorded only while the keyspace
+    /// [tracks modified keys](crate::keyspace::Keyspace::note_touched).
     pub fn take_events(&mut self) -> Vec<(usize, Box<[u8]>, Event)> {
         std::mem::take(&mut self.events)
     }
@@ -101,10 +102,10 @@ impl Effects {
         std::mem::take(&mut self.taken)
     }
 
-    /// Records a command to replicate in place of the one that runs. Several calls add up, in order.
+    /// Records a command to replicate in place of the current one. Repeated calls append further commands.
     pub fn replicate(&mut self, argv: &[&[u8]]) {
         let commands = self.instead.get_or_insert_with(|| std::mem::take(&mut self.spare));
-        // A spare list has one command, whose name is empty.
+        // A recycled list contains a single command with an empty name.
         if commands.first().and_then(|first| first.first()).is_none_or(|name| !name.is_empty()) {
             commands.push(Argv::new());
         }
@@ -116,9 +117,10 @@ impl Effects {
         }
     }
 
-    /// Takes back the result of [`Effects::take_instead`], so that the next command needs no allocation.
+    /// Keeps the buffers returned by [`Effects::take_instead`] for reuse, so that the next command does not
+    /// allocate.
     pub fn recycle(&mut self, mut commands: Vec<Argv>) {
-        /// The most bytes that are kept.
+        /// Maximum number of bytes to retain.
         const KEPT: usize = 16 * 1024;
         if let [command] = commands.as_mut_slice()
             && command.capacity() * size_of::<Vec<u8>>() + command.iter().map(Vec::capacity).sum::<usize>()
@@ -130,8 +132,8 @@ impl Effects {
         }
     }
 
-    /// Records that the command found nothing, and should run again when there is something for it. The reply that was
-    /// written is for a client that does not wait.
+    /// Records that the command should block and be retried when data is available. The reply already written
+    /// is used if the client does not block.
     pub fn wait(&mut self, wait: Wait) {
         self.wait = Some(Box::new(wait));
     }
@@ -142,12 +144,12 @@ impl Effects {
         self.wait.take()
     }
 
-    /// Records the elements that the reply still lacks.
+    /// Records the rest of the reply, to be written later.
     pub(super) fn defer(&mut self, rest: LongReply) {
         self.rest = Some(Box::new(rest));
     }
 
-    /// The elements that the reply still lacks. Only a collection in parts leaves any.
+    /// Takes the unwritten rest of the reply. Only replies from chunked collections are deferred.
     pub fn take_rest(&mut self) -> Option<Box<LongReply>> {
         self.rest.take()
     }

@@ -1,4 +1,4 @@
-//! Errors that commands reply with, in the exact words of Redis.
+//! Error replies, worded exactly as in Redis.
 
 use std::borrow::Cow;
 
@@ -8,22 +8,22 @@ pub enum CommandError {
     /// The key holds a value of another type.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// An argument or a value is no 64-bit integer.
+    /// An argument or value is not a 64-bit integer.
     #[error("ERR value is not an integer or out of range")]
     NotInteger,
-    /// An argument or a value is no float.
+    /// An argument or value is not a float.
     #[error("ERR value is not a valid float")]
     NotFloat,
-    /// The arguments fit no form of the command.
+    /// The arguments do not match the command's syntax.
     #[error("ERR syntax error")]
     Syntax,
-    /// The key does not exist, and the command needs it.
+    /// A required key does not exist.
     #[error("ERR no such key")]
     NoSuchKey,
-    /// An index is outside of the value.
+    /// An index is out of range.
     #[error("ERR index out of range")]
     IndexOutOfRange,
-    /// The number of arguments does not fit.
+    /// Wrong number of arguments.
     #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(String),
     /// Any other error, including its code.
@@ -32,7 +32,7 @@ pub enum CommandError {
 }
 
 impl CommandError {
-    /// An error with this text, its code included.
+    /// Creates an error from a message that starts with the error code.
     pub fn text(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Text(text.into())
     }
