@@ -1,4 +1,4 @@
-//! Times to live. They are replicated as absolute times, never as durations.
+//! Key TTL commands. TTLs are always replicated as absolute timestamps.
 
 use super::data::invalid_expire;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
@@ -29,12 +29,12 @@ crate::commands! { DataHandler, Generic;
     "ttl" 2 [READONLY FAST] => ttl, keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
         summary: "Returns the expiration time in seconds of a key.", usage: "key", since: "1.0.0", complexity: "O(1)",
         tips: "nondeterministic_output",
-        history: ["2.8.0" "A missing key gives -2."];
+        history: ["2.8.0" "Returns -2 for a missing key."];
     "pttl" 2 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args.at(1), u64::saturating_sub),
         keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
         summary: "Returns the expiration time in milliseconds of a key.", usage: "key", since: "2.6.0",
         complexity: "O(1)", tips: "nondeterministic_output",
-        history: ["2.8.0" "A missing key gives -2."];
+        history: ["2.8.0" "Returns -2 for a missing key."];
     "expiretime" 2 [READONLY FAST] =>
         |ctx, args| reply_expiry(ctx, args.at(1), |time, _| time.saturating_add(500) / 1000),
         keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
@@ -56,7 +56,7 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
-    /// Reads the arguments from the fourth on, up to the index `end`.
+    /// Parses the arguments at indices `3..end`.
     pub(super) fn parse(args: Args<'_>, end: usize) -> Result<Self, CommandError> {
         let mut conditions = Self::default();
         for index in 3..end {
@@ -78,7 +78,7 @@ impl Conditions {
         Ok(conditions)
     }
 
-    /// Whether a key that expires at `current` (0: never) may get the expiry `time`.
+    /// Whether the conditions allow changing the expiry from `current` (0 means never) to `time`.
     pub(super) fn allow(&self, current: i64, time: i64) -> bool {
         !(self.nx && current != 0
             || self.xx && current == 0
@@ -101,7 +101,7 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
     if !changes {
         return Ok(());
     }
-    // All times before 1970 count as the first millisecond, because 0 means never.
+    // Clamp the timestamp to at least 1 ms, because 0 means no expiry.
     let time = u64::try_from(time).unwrap_or(0).max(1);
     if ctx.keyspace.is_past(time, ctx.now) {
         ctx.keyspace.expire_now(at, key);

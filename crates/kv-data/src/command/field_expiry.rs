@@ -1,4 +1,4 @@
-//! Times to live of the fields of hashes, with the replies of Valkey. They are replicated as absolute times.
+//! Hash field TTL commands, compatible with Valkey. TTLs are replicated as absolute timestamps.
 
 use std::collections::BTreeSet;
 
@@ -13,35 +13,35 @@ use crate::keyspace::value::Hash;
 crate::commands! { DataHandler, Hash;
     "hexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Seconds),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
-        summary: "Lets fields of a hash expire after some seconds.",
+        summary: "Sets the TTL of hash fields in seconds.",
         usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M fields named, and N fields that expire.";
+        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "hpexpire" -6 [WRITE FAST LAST_MEMBER] => |ctx, args| set_expiry(ctx, args, Unit::Millis),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
-        summary: "Lets fields of a hash expire after some milliseconds.",
+        summary: "Sets the TTL of hash fields in milliseconds.",
         usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M fields named, and N fields that expire.";
+        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "hexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixSeconds),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
-        summary: "Lets fields of a hash expire at a Unix time in seconds.",
+        summary: "Sets hash fields to expire at a Unix timestamp in seconds.",
         usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M fields named, and N fields that expire.";
+        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "hpexpireat" -6 [WRITE FAST] => |ctx, args| set_expiry(ctx, args, Unit::UnixMillis),
         keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward, merge: Never(FIELD_EXPIRY),
-        summary: "Lets fields of a hash expire at a Unix time in milliseconds.",
+        summary: "Sets hash fields to expire at a Unix timestamp in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M fields named, and N fields that expire.";
+        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "hpersist" -5 [WRITE FAST] => hpersist, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Never(FIELD_EXPIRY),
-        summary: "Keeps fields of a hash from expiring.", usage: "key FIELDS numfields field...", since: "7.4.0",
-        complexity: "O(M log N) for M fields named, and N fields that expire.";
+        summary: "Removes the TTL of hash fields.", usage: "key FIELDS numfields field...", since: "7.4.0",
+        complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "httl" -5 [READONLY FAST LAST_MEMBER] => |ctx, args| reply_expiry(ctx, args, Unit::Seconds),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns the seconds until fields of a hash expire.", usage: "key FIELDS numfields field...",
+        summary: "Returns the remaining TTL of hash fields in seconds.", usage: "key FIELDS numfields field...",
         since: "7.4.0", complexity: "O(N) for N arguments.";
     "hpttl" -5 [READONLY FAST LAST_MEMBER] => |ctx, args| reply_expiry(ctx, args, Unit::Millis),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns the milliseconds until fields of a hash expire.", usage: "key FIELDS numfields field...",
+        summary: "Returns the remaining TTL of hash fields in milliseconds.", usage: "key FIELDS numfields field...",
         since: "7.4.0", complexity: "O(N) for N arguments.";
     "hexpiretime" -5 [READONLY FAST] => |ctx, args| reply_expiry(ctx, args, Unit::UnixSeconds),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
@@ -53,27 +53,27 @@ crate::commands! { DataHandler, Hash;
         usage: "key FIELDS numfields field...", since: "7.4.0", complexity: "O(N) for N arguments.";
     "hgetex" -5 [WRITE FAST LOOKUP LAST_MEMBER] => hgetex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [HASH],
         proxy: Forward, merge: Never(FIELD_EXPIRY),
-        summary: "Returns fields of a hash, and may change when they expire.",
+        summary: "Returns the values of hash fields, and optionally changes their TTL.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field...",
-        since: "8.0.0", complexity: "O(M log N) for M fields named, and N fields that expire.";
+        since: "8.0.0", complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
     "hsetex" -6 [WRITE DENYOOM FAST] => hsetex, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Never(FIELD_EXPIRY),
-        summary: "Sets fields of a hash, and when they expire.",
+        summary: "Sets the values of hash fields, and optionally their TTL.",
         usage: "key [NX | XX] [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields <field value>...",
-        since: "8.0.0", complexity: "O(M log N) for M fields named, and N fields that expire.";
+        since: "8.0.0", complexity: "O(M log N) for M specified fields, and N fields with a TTL.";
 }
 
-/// The replies for one field.
+/// Per-field reply codes.
 const MISSING: i64 = -2;
 const WITHOUT_TIME: i64 = -1;
 const NOT_MET: i64 = 0;
 const CHANGED: i64 = 1;
 const REMOVED: i64 = 2;
 
-/// Arguments of a command. Most commands name few fields, and then need no allocation.
+/// Command arguments, stored inline to avoid an allocation in the common case of a few fields.
 type Words<'a> = SmallVec<[&'a [u8]; 8]>;
 
-/// The meaning of a number that gives a time.
+/// How to interpret a time argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unit {
     Seconds,
@@ -83,7 +83,7 @@ enum Unit {
 }
 
 impl Unit {
-    /// The milliseconds of one unit, and the Unix time from which they count.
+    /// Returns the milliseconds per unit, and the Unix time that the value is relative to.
     fn scale(self, now: u64) -> (u64, u64) {
         match self {
             Self::Seconds => (1000, now),
@@ -108,12 +108,13 @@ fn wrong_count() -> CommandError {
     CommandError::text("ERR numfields should be greater than 0 and match the provided number of fields")
 }
 
-/// The index of the word `FIELDS`, which comes at `from` or later.
+/// Finds the `FIELDS` keyword at or after index `from`.
 fn fields_at(args: Args<'_>, from: usize) -> Result<usize, CommandError> {
     (from..args.len() - 1).find(|index| args.is(*index, "FIELDS")).ok_or_else(wrong_count)
 }
 
-/// The arguments behind `FIELDS count`, which begins at `at`. Each field has `width` of them.
+/// Returns the arguments after `FIELDS count`, which starts at `at`. `width` is the number of arguments per
+/// field.
 pub(super) fn counted_fields<'a>(
     args: Args<'a>,
     at: usize,
@@ -124,7 +125,7 @@ pub(super) fn counted_fields<'a>(
     if words == Some(fields.len()) && count > 0 { Ok(fields) } else { Err(wrong_count()) }
 }
 
-/// Gives existing fields a time (0: never), or removes them if that time is past.
+/// Sets the expiry of existing fields (0 means never), or deletes them if `time` is in the past.
 fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> CommandResult {
     if ctx.keyspace.is_past(time, ctx.now) {
         ctx.keyspace.lapse(ctx.at(), key, fields.iter().copied().map(Box::from).collect());
@@ -145,7 +146,8 @@ fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> Command
     Ok(())
 }
 
-/// Gives a time (0: never) to those fields for whose present time `judge` returns [`CHANGED`], and replies for each.
+/// Sets the expiry (0 means never) of each field for which `judge`, given the current expiry, returns
+/// [`CHANGED`]. Replies with one code per field.
 fn retime_if(
     ctx: &mut Ctx<'_>,
     key: &[u8],
@@ -155,7 +157,7 @@ fn retime_if(
 ) -> CommandResult {
     let removes = ctx.keyspace.is_past(time, ctx.now);
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
-    // A field that is named again has its new time by then.
+    // If a field is listed twice, the second occurrence sees the new expiry.
     let (mut chosen, mut seen) = (Words::new(), BTreeSet::new());
     ctx.reply.array(fields.len());
     for field in fields {
@@ -210,7 +212,7 @@ fn reply_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, unit: Unit) -> CommandResult 
     Ok(())
 }
 
-/// What HGETEX or HSETEX does to the times of its fields.
+/// How HGETEX or HSETEX changes field TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timing {
     Keep,
@@ -222,7 +224,7 @@ enum Timing {
 #[derive(Debug, Default)]
 struct Options {
     timing: Option<Timing>,
-    /// The index of the time.
+    /// The index of the time argument.
     time_at: usize,
     /// Whether the key must exist (`XX`) or must not (`NX`).
     key_exists: Option<bool>,
@@ -231,9 +233,9 @@ struct Options {
 }
 
 impl Options {
-    /// Reads the arguments between the key and the index `end`. `sets` says whether they are those of HSETEX.
+    /// Parses the options between the key and index `end`. `sets` is true for HSETEX.
     fn parse(args: Args<'_>, end: usize, sets: bool) -> Result<Self, CommandError> {
-        /// An option may be repeated, but not contradicted.
+        /// Allows repeated options, but rejects conflicting ones.
         fn choose<T: PartialEq + Copy>(place: &mut Option<T>, value: T) -> CommandResult {
             if *place.get_or_insert(value) == value { Ok(()) } else { Err(CommandError::Syntax) }
         }
@@ -264,7 +266,8 @@ impl Options {
         Ok(options)
     }
 
-    /// The new time of the fields (0: never), or `None` if they keep theirs. `usual` applies without an option.
+    /// The new expiry (0 means never), or `None` to keep the existing TTLs. `usual` is the default if no
+    /// option was given.
     fn time(&self, args: Args<'_>, now: u64, usual: Timing) -> Result<Option<u64>, CommandError> {
         match self.timing.unwrap_or(usual) {
             Timing::Keep => Ok(None),

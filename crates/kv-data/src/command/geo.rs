@@ -1,4 +1,5 @@
-//! Commands on places: sorted sets whose scores are geohashes.
+//! Geospatial commands, which operate on sorted sets whose scores are geohashes. A `Place` is a
+//! longitude/latitude pair.
 
 use arrayvec::ArrayString;
 
@@ -16,7 +17,7 @@ crate::commands! { DataHandler, Geo;
         proxy: Forward, merge: Elements(|args| Named::scored(args, 2)),
         summary: "Adds one or more members to a geospatial index. The key is created if it doesn't exist.",
         usage: "key [NX | XX] [CH] <longitude latitude member>...", since: "3.2.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
+        complexity: "O(M log N) for M members added to a sorted set of N.",
         history: ["6.2.0" "New options: NX, XX and CH."];
     "geodist" -4 [READONLY TWO_MEMBERS] => geodist, keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Returns the distance between two members of a geospatial index.",
@@ -34,15 +35,15 @@ crate::commands! { DataHandler, Geo;
         summary: "Queries a geospatial index for members within a distance from a coordinate, optionally stores the result.",
         usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Units can be written in capitals."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadius_ro" -6 [READONLY] => |ctx, args| search(ctx, args, Form::Radius { may_store: false }),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Returns members from a geospatial index that are within a distance from a coordinate.",
         usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]",
         since: "3.2.10",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Units can be written in capitals."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadiusbymember" -5 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| search(ctx, args, Form::ByMember { may_store: true }),
         keys: FirstAndStore { options_at: 5 } [Value(RO ACCESS), Overwrite(OW UPDATE VARIABLE_FLAGS)], acl: [GEO],
@@ -50,35 +51,35 @@ crate::commands! { DataHandler, Geo;
         summary: "Queries a geospatial index for members within a distance from a member, optionally stores the result.",
         usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
         since: "3.2.0",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Units can be written in capitals."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "georadiusbymember_ro" -5 [READONLY] => |ctx, args| search(ctx, args, Form::ByMember { may_store: false }),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Returns members from a geospatial index that are within a distance from a member.",
         usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]",
         since: "3.2.10",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Units can be written in capitals."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["6.2.0" "COUNT can be followed by ANY.", "7.0.0" "Accepts uppercase units."];
     "geosearch" -7 [READONLY] => |ctx, args| search(ctx, args, Form::Search),
         keys: FIRST [Value(RO ACCESS)], acl: [GEO], proxy: Forward,
         summary: "Queries a geospatial index for members inside an area of a box or a circle.",
         usage: "key [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON count <longitude latitude>...> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         since: "6.2.0",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["7.0.0" "Units can be written in capitals.", "9.0.0" "New option: BYPOLYGON."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["7.0.0" "Accepts uppercase units.", "9.0.0" "New option: BYPOLYGON."];
     "geosearchstore" -8 [WRITE DENYOOM LOOKUP] => |ctx, args| search(ctx, args, Form::SearchStore),
         keys: TWO [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [GEO], proxy: Forward, merge: Whole,
         summary: "Queries a geospatial index for members inside an area of a box or a circle, optionally stores the result.",
         usage: "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON count <longitude latitude>...> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
         since: "6.2.0",
-        complexity: "O(log N + C + M log M) for N places, C of them in the cells around the area, and M within it.",
-        history: ["7.0.0" "Units can be written in capitals.", "9.0.0" "New option: BYPOLYGON."];
+        complexity: "O(log N + C + M log M) for N members, C of them in the cells around the area, and M within it.",
+        history: ["7.0.0" "Accepts uppercase units.", "9.0.0" "New option: BYPOLYGON."];
 }
 
-/// The most members that are replicated in one command.
+/// Maximum number of members per replicated command.
 const AT_ONCE: usize = 100_000;
 
-/// Reads longitude and latitude at `index`.
+/// Parses the longitude and latitude at `index`.
 fn place(args: Args<'_>, index: usize) -> Result<Place, CommandError> {
     let place = Place { longitude: args.float(index)?, latitude: args.float(index + 1)? };
     if !place.is_valid() {
@@ -89,7 +90,7 @@ fn place(args: Args<'_>, index: usize) -> Result<Place, CommandError> {
     Ok(place)
 }
 
-/// Reads a unit at `index`, in metres.
+/// Parses the distance unit at `index` and returns its length in metres.
 fn unit(args: Args<'_>, index: usize) -> Result<f64, CommandError> {
     let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
     args.choice(index, units)
@@ -100,7 +101,7 @@ fn place_of(set: &ZSet, member: &[u8]) -> Option<Place> {
     set.score(member).map(Place::of_score)
 }
 
-/// Replies with a distance, to four digits after the point.
+/// Replies with a distance rounded to four decimal places.
 fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
     let parts = (distance * 1e4).round_ties_even() as u64;
     let mut text = ArrayString::<32>::new();
@@ -110,7 +111,7 @@ fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
     reply.bulk(text.as_bytes());
 }
 
-/// Replies with a place as two numbers with all their digits.
+/// Replies with a coordinate pair at full precision.
 fn reply_place(reply: &mut Reply<'_>, place: Place) {
     reply.array(2);
     for degrees in [place.longitude, place.latitude] {
@@ -122,7 +123,7 @@ fn reply_place(reply: &mut Reply<'_>, place: Place) {
     }
 }
 
-/// Adds places by ZADD. Only the options are accepted that GEOADD has in Redis.
+/// Implements GEOADD on top of ZADD, accepting only the options that Redis allows for GEOADD.
 fn geoadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let is_option = |index: &usize| ["NX", "XX", "CH"].iter().any(|word| args.is(*index, word));
     let options = (2..args.len()).take_while(is_option).count();
@@ -176,7 +177,7 @@ fn geopos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The search command that runs.
+/// Which search command is being executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     /// GEORADIUS
@@ -193,7 +194,7 @@ enum Form {
 #[derive(Clone, Copy, Debug)]
 enum Centre {
     Given(Place),
-    /// The place of a member; `None` if there is no such key.
+    /// A member's position, or `None` if the key does not exist.
     Member(Option<Place>),
 }
 
@@ -208,7 +209,7 @@ enum Order {
 struct Query<'a> {
     centre: Option<Centre>,
     shape: Option<Shape>,
-    /// The area, in place of a centre and a shape.
+    /// The search polygon, used instead of `centre` and `shape`.
     polygon: Option<Polygon>,
     /// The unit of distances, in metres.
     unit: f64,
@@ -223,7 +224,7 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Reads a whole request. `set` is the sorted set to search.
+    /// Parses the request. `set` is the sorted set to search.
     fn parse(args: Args<'a>, form: Form, set: Option<&ZSet>) -> Result<Self, CommandError> {
         let mut query =
             Self { unit: 1.0, store: (form == Form::SearchStore).then(|| args.at(1)), ..Self::default() };
@@ -279,7 +280,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    /// Reads the option at `index`. Returns how many arguments it takes.
+    /// Parses the option at `index`. Returns the number of arguments consumed.
     fn read_option(
         &mut self,
         args: Args<'a>,
@@ -319,7 +320,7 @@ impl<'a> Query<'a> {
         Ok(1)
     }
 
-    /// Reads the area of a GEOSEARCH. Returns how many arguments it takes.
+    /// Parses a GEOSEARCH area option. Returns the number of arguments consumed.
     fn read_area(
         &mut self,
         args: Args<'a>,
@@ -356,7 +357,7 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Refuses options that exclude each other, and a search without a centre or a shape.
+    /// Rejects mutually exclusive options, and searches that lack a centre or a shape.
     fn check(&self, args: Args<'_>, form: Form) -> CommandResult {
         let searches = matches!(form, Form::Search | Form::SearchStore);
         let name = String::from_utf8_lossy(args.at(0));
@@ -390,7 +391,8 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Searches these ranges of scores. `reach` returns the distance of a place that is within the area.
+    /// Searches the given score ranges. `reach` returns a point's distance if the point is inside the search
+    /// area.
     fn find<'s>(
         &self,
         set: &'s ZSet,
@@ -412,7 +414,7 @@ impl<'a> Query<'a> {
                 });
             }
         }
-        // COUNT without ANY and without an order means the nearest members.
+        // COUNT without ANY or an explicit order selects the nearest members.
         let order = self.order.or(self.count.filter(|_| !self.any).map(|_| Order::Nearest));
         match order {
             Some(Order::Nearest) => found.sort_by(|a, b| a.distance.total_cmp(&b.distance)),
@@ -474,14 +476,14 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
     let members: Members = copy_members(&ctx.reply, found.iter().map(|found| (score(found), found.member)))?;
     let event = if form == Form::SearchStore { "geosearchstore" } else { "georadiusstore" };
     store_members(ctx, target, event, &members)?;
-    // A Redis knows no polygons.
+    // A Redis replica would not understand BYPOLYGON.
     if query.polygon.is_some() && ctx.effects.dirty() > 0 || query.count.is_some() && !members.is_empty() {
         replicate_chosen(ctx, target, &members);
     }
     Ok(())
 }
 
-/// Replicates the stored members one by one. If several places are equally far away, a Redis might choose others.
+/// Replicates the stored members explicitly, because a Redis replica might break distance ties differently.
 fn replicate_chosen(ctx: &mut Ctx<'_>, target: &[u8], members: &Members) {
     ctx.effects.replicate(&[b"DEL", target]);
     for some in members.chunks(AT_ONCE) {

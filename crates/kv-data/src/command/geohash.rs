@@ -1,24 +1,24 @@
-//! Places on a sphere as numbers of 52 bits. The bits say, for longitude and latitude in turn, which half of the map
-//! contains the place, then which half of that half, and so on. Places that are near each other mostly begin with the
-//! same bits, so they are near each other in a sorted set. All formulas are those of Redis.
+//! Encodes coordinates as 52-bit geohashes. The bits alternate between longitude and latitude, and each bit
+//! halves the remaining range. Nearby points usually share a prefix, so they are also close together in a
+//! sorted set. All formulas match Redis.
 
-/// How often each axis is halved for the score of a place.
+/// Number of bits per axis in a score.
 const STEPS: u32 = 26;
 /// The radius of the Earth in metres, as in Redis.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
-/// Half of the equator in metres, on the map that [`LATITUDES`] limits.
+/// Half the length of the equator in metres, in the Mercator projection bounded by [`LATITUDES`].
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
-/// The smallest and the largest degree of an axis.
+/// The minimum and maximum of an axis, in degrees.
 type Axis = (f64, f64);
 
 const LONGITUDES: Axis = (-180.0, 180.0);
 /// The latitudes at which the Mercator projection is a square (EPSG:900913).
 const LATITUDES: Axis = (-85.051_128_78, 85.051_128_78);
-/// The latitudes of a geohash text.
+/// The latitude range used by standard geohash strings.
 const ALL_LATITUDES: Axis = (-90.0, 90.0);
 
-/// A place, in degrees.
+/// A geographic point, in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Place {
     pub(super) longitude: f64,
@@ -26,18 +26,18 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Whether the place can be stored.
+    /// Whether the point is within the range that can be indexed.
     pub(super) fn is_valid(self) -> bool {
         (LONGITUDES.0..=LONGITUDES.1).contains(&self.longitude)
             && (LATITUDES.0..=LATITUDES.1).contains(&self.latitude)
     }
 
-    /// The score of the place in a sorted set.
+    /// The point's sorted set score.
     pub(super) fn score(self) -> u64 {
         Cell::of(self, LATITUDES, STEPS).bits()
     }
 
-    /// The middle of the smallest cell with this score.
+    /// Decodes a score to the centre of its cell.
     pub(super) fn of_score(score: f64) -> Self {
         let bits = score as u64;
         let area =
@@ -46,12 +46,12 @@ impl Place {
         Self { longitude: middle(area.longitudes, LONGITUDES), latitude: middle(area.latitudes, LATITUDES) }
     }
 
-    /// The distance to another place over the ground, in metres (haversine).
+    /// The great-circle (haversine) distance to `other`, in metres.
     pub(super) fn distance(self, other: Self) -> f64 {
         self.distance_with(self.latitude.to_radians().cos(), other)
     }
 
-    /// Like [`Place::distance`], for a caller that has the cosine of this place's latitude.
+    /// Like [`Place::distance`], with the cosine of this point's latitude precomputed.
     fn distance_with(self, cosine: f64, other: Self) -> f64 {
         let v = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if v == 0.0 {
@@ -62,22 +62,22 @@ impl Place {
         2.0 * EARTH_RADIUS * (u * u + cosine * there.cos() * v * v).sqrt().asin()
     }
 
-    /// How far north or south the other place is, in metres.
+    /// The north-south distance to `other`, in metres.
     fn way_north(self, other: Self) -> f64 {
         EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs()
     }
 
-    /// The geohash as <http://geohash.org> writes it, in 11 characters.
+    /// The 11-character geohash string, in the format of <http://geohash.org>.
     pub(super) fn text(self) -> String {
         let bits = Cell::of(self, ALL_LATITUDES, STEPS).bits();
         let letters = b"0123456789bcdefghjkmnpqrstuvwxyz";
-        // 52 bits make ten characters. The eleventh is always 0.
+        // 52 bits only fill ten characters, so the eleventh is always 0.
         let indices = (1..=10).map(|number| (bits >> (52 - number * 5)) & 31).chain([0]);
         indices.filter_map(|index| letters.get(index as usize)).map(|letter| char::from(*letter)).collect()
     }
 }
 
-/// The bits of `number` with a zero bit after each.
+/// Interleaves the bits of `number` with zeros.
 fn spread(number: u32) -> u64 {
     let mut bits = u64::from(number);
     for (shift, mask) in SPREADS {
@@ -86,7 +86,7 @@ fn spread(number: u32) -> u64 {
     bits
 }
 
-/// Every second bit, from the lowest on. This reverses [`spread`].
+/// Extracts the even-numbered bits. The inverse of [`spread`].
 fn every_other(bits: u64) -> u32 {
     let mut bits = bits & 0x5555_5555_5555_5555;
     for (shift, mask) in [
@@ -109,7 +109,7 @@ const SPREADS: [(u32, u64); 5] = [
     (1, 0x5555_5555_5555_5555),
 ];
 
-/// A cell of the map after `steps` halvings.
+/// A geohash cell with `steps` bits of precision per axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cell {
     longitude: u32,
@@ -117,7 +117,7 @@ struct Cell {
     steps: u32,
 }
 
-/// The area between these degrees.
+/// A bounding box, in degrees.
 #[derive(Clone, Copy, Debug)]
 struct Area {
     longitudes: Axis,
@@ -154,17 +154,17 @@ impl Cell {
         Self { longitude: moved(self.longitude, east), latitude: moved(self.latitude, north), ..self }
     }
 
-    /// The range of scores of the places in this cell. The second score is not included.
+    /// The half-open range of scores in this cell.
     fn scores(self) -> (f64, f64) {
         let shift = 52 - self.steps * 2;
         ((self.bits() << shift) as f64, ((self.bits() + 1) << shift) as f64)
     }
 }
 
-/// The score ranges of a few cells that cover the box between its south-western and its north-eastern corner. They
-/// are in the order in which Valkey searches around `centre`.
+/// Returns the score ranges of a few cells that cover a bounding box, given as its south-west and north-east
+/// corners. The ranges follow Valkey's search order around `centre`.
 pub(super) fn scores_within((least, greatest): (Place, Place), centre: Place) -> Vec<(f64, f64)> {
-    /// The most cells in each direction.
+    /// Maximum number of cells along each axis.
     const SIDE: u32 = 4;
     let corners = |steps| (Cell::of(least, LATITUDES, steps), Cell::of(greatest, LATITUDES, steps));
     let are_few = |(from, to): &(Cell, Cell)| {
@@ -193,7 +193,7 @@ pub(super) fn scores_within((least, greatest): (Place, Place), centre: Place) ->
     cells.into_iter().map(Cell::scores).collect()
 }
 
-/// The area of a search around its centre. Sizes are in metres.
+/// The shape of a search area. Dimensions are in metres.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     Circle { radius: f64 },
@@ -201,13 +201,15 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    /// A function that returns the distance of a place from `centre`, if the place is within the shape.
+    /// Returns a function that gives a point's distance from `centre`, or `None` if the point is outside the
+    /// shape.
     pub(super) fn reach(self, centre: Place) -> impl Fn(Place) -> Option<f64> {
         let cosine = centre.latitude.to_radians().cos();
         let east = self.most_east(cosine);
         move |place| match self {
             Self::Circle { radius } => {
-                // These need no trigonometry. Their margins leave places near the edge to the exact formula.
+                // Cheap pre-checks that avoid trigonometry. They include a margin, so points near the edge
+                // still go through the exact formula.
                 let apart = (place.longitude - centre.longitude).abs();
                 let may_be = place.way_north(centre) <= radius + 1e-3 && apart.min(360.0 - apart) <= east;
                 may_be.then(|| centre.distance_with(cosine, place)).filter(|distance| *distance <= radius)
@@ -220,7 +222,8 @@ impl Shape {
         }
     }
 
-    /// Degrees of longitude that no place of the shape is further from a centre whose latitude has this cosine.
+    /// An upper bound on the longitude difference, in degrees, between the centre and any point in the shape.
+    /// `cosine` is the cosine of the centre's latitude.
     fn most_east(self, cosine: f64) -> f64 {
         let Self::Circle { radius } = self else { return 180.0 };
         // The exact figure is asin(sin(angle) / cosine), unless the circle contains a pole.
@@ -228,7 +231,7 @@ impl Shape {
         if sine < 0.9 { sine.asin().to_degrees() } else { 180.0 }
     }
 
-    /// The smallest area in degrees that contains the shape.
+    /// The shape's bounding box, in degrees.
     fn bounds(self, centre: Place) -> Area {
         let (width, height) = match self {
             Self::Circle { radius } => (radius, radius),
@@ -244,7 +247,7 @@ impl Shape {
         }
     }
 
-    /// The number of halvings at which a cell and its neighbours contain the whole shape.
+    /// The precision, in bits per axis, at which a cell and its neighbours cover the whole shape.
     fn steps(self, latitude: f64) -> u32 {
         let mut reach = match self {
             Self::Circle { radius } => radius,
@@ -263,13 +266,14 @@ impl Shape {
         (steps - 2 - narrow).clamp(1, STEPS as i32).unsigned_abs()
     }
 
-    /// The score ranges of all cells that the shape may reach into, in the order of Redis.
+    /// The score ranges of all cells that may overlap the shape, in Redis's search order.
     pub(super) fn scores(self, centre: Place) -> Vec<(f64, f64)> {
         scores_around(centre, self.steps(centre.latitude), self.bounds(centre))
     }
 }
 
-/// The score ranges of the cell of `centre` after about so many halvings, and of its neighbours that reach into `bounds`.
+/// The score ranges of the cell that contains `centre`, at a precision of roughly `steps`, and of its
+/// neighbours that overlap `bounds`.
 fn scores_around(centre: Place, steps: u32, bounds: Area) -> Vec<(f64, f64)> {
     let mut cell = Cell::of(centre, LATITUDES, steps);
     let narrow = cell.beside(0, 1).area().latitudes.1 < bounds.latitudes.1
@@ -292,7 +296,7 @@ fn scores_around(centre: Place, steps: u32, bounds: Area) -> Vec<(f64, f64)> {
     let mut cells: Vec<Cell> = Vec::new();
     for (east, north) in AROUND.iter().filter(|way| is_reached(way)) {
         let beside = cell.beside(*east, *north);
-        // If there are few cells, the one to the east can also be the one to the west.
+        // On a coarse grid, the east and west neighbours can be the same cell.
         if !cells.contains(&beside) {
             cells.push(beside);
         }
@@ -317,7 +321,7 @@ mod tests {
         assert_eq!(format!("{:.4}", a.distance(b)), "166274.1516");
     }
 
-    /// Every place within a shape is in one of the cells that are searched.
+    /// Every point inside a shape lies in one of the searched cells.
     #[test]
     fn no_place_is_overlooked() {
         let mut random = fastrand::Rng::with_seed(7);

@@ -1,7 +1,7 @@
-//! The patterns of KEYS and SCAN: `*`, `?`, `[a-c]`, `[^a]`, and `\` before a character without its special meaning.
+//! Glob matching for KEYS and SCAN: `*`, `?`, `[a-c]`, `[^a]`, and `\` to escape a special character.
 
-/// Whether the whole `text` matches `pattern`. The time is at most proportional to the product of both lengths: after a
-/// mismatch only the last star is extended, because the stars before it need not match more.
+/// Whether all of `text` matches `pattern`. Runs in O(pattern length × text length), because a mismatch only
+/// needs to backtrack to the most recent star.
 #[must_use]
 pub fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
@@ -49,8 +49,8 @@ fn match_one(pattern: &[u8], byte: u8) -> (bool, usize) {
     }
 }
 
-/// Whether `byte` matches a class, and the length of the class. `class` begins after the `[`. A class without an end
-/// extends to the end of the pattern.
+/// Returns whether `byte` matches a character class, and the length of the class. `class` starts after the
+/// `[`. An unterminated class extends to the end of the pattern.
 fn match_class(class: &[u8], byte: u8) -> (bool, usize) {
     let negated = class.first() == Some(&b'^');
     let mut at = usize::from(negated);

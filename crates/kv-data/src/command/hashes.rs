@@ -16,7 +16,7 @@ crate::commands! { DataHandler, Hash;
         merge: Elements(|_| Named::from(2, 2, Always)),
         summary: "Creates or modifies the value of a field in a hash.", usage: "key <field value>...", since: "2.0.0",
         complexity: "O(N) for N arguments.",
-        history: ["4.0.0" "One call takes several elements."];
+        history: ["4.0.0" "Accepts multiple elements."];
     "hmset" -4 [WRITE DENYOOM FAST] => hmset, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 2, Always)),
         summary: "Sets the values of multiple fields.", usage: "key <field value>...", since: "2.0.0",
@@ -28,7 +28,7 @@ crate::commands! { DataHandler, Hash;
     "hget" 3 [READONLY FAST MEMBER] => hget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Returns the value of a field in a hash.", usage: "key field", since: "2.0.0", complexity: "O(1)";
     "hmget" -3 [READONLY FAST MEMBER] => hmget, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
-        summary: "Returns the values of all fields in a hash.", usage: "key field...", since: "2.0.0",
+        summary: "Returns the values of the specified hash fields.", usage: "key field...", since: "2.0.0",
         complexity: "O(N) for N arguments.";
     "hgetall" 2 [READONLY] => |ctx, args| all_fields(ctx, args, true, true),
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
@@ -46,7 +46,7 @@ crate::commands! { DataHandler, Hash;
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Deletes one or more fields and their values from a hash. Deletes the hash if no fields remain.",
         usage: "key field...", since: "2.0.0", complexity: "O(N) for N arguments.",
-        history: ["2.4.0" "One call takes several elements."];
+        history: ["2.4.0" "Accepts multiple elements."];
     "hgetdel" -5 [WRITE FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(4, 1, Always)),
         summary: "Returns the value of a field and deletes it from the hash.", usage: "key FIELDS numfields field...",
@@ -71,7 +71,7 @@ crate::commands! { DataHandler, Hash;
     "hscan" -3 [READONLY] => hscan, keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: AtMaster,
         summary: "Iterates over fields and values of a hash.",
         usage: "key cursor [MATCH pattern] [COUNT count] [NOVALUES]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a whole pass looks at every element.", tips: "nondeterministic_output";
+        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
 }
 
 /// Sets the fields of HSET and HMSET. Returns how many are new.
@@ -133,7 +133,7 @@ fn hmget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 /// Replies with the names of all fields, their values, or both.
-#[inline(always)] // each command gets only the code for its reply
+#[inline(always)] // specializes the code for each command
 fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> CommandResult {
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     let count = hash.map_or(0, Unexpired::count);
@@ -164,7 +164,7 @@ fn all_fields(ctx: &mut Ctx<'_>, args: Args<'_>, names: bool, values: bool) -> C
 }
 
 fn hdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    // A field that has expired is deleted like any other, but was not there for the client.
+    // Expired fields are deleted too, but are not counted in the reply.
     let expired = ctx.keyspace.due(ctx.at(), args.at(1), args.from(2).iter().copied()).len();
     let removed = ctx.keyspace.modify(ctx.at(), args.at(1), |hash: &mut Hash| {
         args.from(2).iter().filter(|field| hash.remove(field)).count()
@@ -185,7 +185,7 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     let values = fields.iter().filter_map(|field| hash?.get(field));
     ctx.reply.ensure(values.map(|value| value.len()).sum())?;
-    // A field that is named again is gone by then.
+    // If a field is listed twice, the second occurrence returns nil.
     let mut seen = HashSet::new();
     ctx.reply.array(fields.len());
     for field in fields {
@@ -265,7 +265,7 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.keyspace
         .upsert(ctx.at(), key, |hash: &mut Hash| hash.set_expiring(field, after.as_bytes(), expire_at))?;
     ctx.changed(key, Event::Hash("hincrbyfloat"), 1);
-    // Replicates the result, so that a replica with other arithmetic gets the same value.
+    // Replicate the result, so that a replica with different floating-point arithmetic stores the same value.
     if expire_at == 0 {
         ctx.effects.replicate(&[b"HSET", key, field, after.as_bytes()]);
     } else {

@@ -1,10 +1,10 @@
-//! The replies to HELP of data commands with subcommands. The texts are those of Redis, without subcommands that do not
-//! exist here.
+//! HELP replies for data commands that have subcommands. The text matches Redis, minus unsupported
+//! subcommands.
 
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
 
-/// How many bytes of an unknown word an error shows.
+/// Maximum number of bytes of an unknown subcommand to include in the error.
 const SHOWN: usize = 128;
 
 pub(super) const OBJECT: &[&str] = &[
@@ -60,7 +60,7 @@ pub fn unknown(args: Args<'_>) -> CommandError {
     CommandError::text(format!("ERR unknown subcommand '{word}'. Try {command} HELP."))
 }
 
-/// The error for a subcommand `word` of `command` that does not exist, or that has other arguments.
+/// The error for a subcommand `word` that is unknown or has the wrong number of arguments.
 pub fn malformed(command: &str, word: &[u8]) -> CommandError {
     let word = String::from_utf8_lossy(word);
     CommandError::text(format!(
@@ -68,7 +68,7 @@ pub fn malformed(command: &str, word: &[u8]) -> CommandError {
     ))
 }
 
-/// Replies to `HELP`. `args` is the number of arguments that the command has.
+/// Replies to `HELP`. `args` is the request's argument count.
 ///
 /// # Errors
 /// `ERR wrong number of arguments`
