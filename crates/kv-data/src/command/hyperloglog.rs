@@ -1,6 +1,6 @@
-//! HyperLogLogs estimate how many different elements were added, to 0.81 %, in 12 kB at most. They are strings with the
-//! same bytes as in Redis: a header and 2^14 registers. The registers take 6 bits each (dense), or are stored as runs
-//! of equal registers (sparse).
+//! HyperLogLog commands. A HyperLogLog estimates the number of distinct elements with a standard error of
+//! 0.81 %, using at most 12 kB. It is stored as a string that is byte-compatible with Redis: a header and
+//! 2^14 registers, either packed at 6 bits each (dense) or run-length encoded (sparse).
 
 use std::cell::RefCell;
 use std::hash::BuildHasher;
@@ -27,7 +27,7 @@ crate::commands! { DataHandler, HyperLogLog;
         summary: "Shows the registers of a HyperLogLog, or makes it dense.", usage: "subcommand key", since: "2.8.9",
         complexity: "O(N) for N keys, each with 16,384 registers.";
     "pfselftest" 1 [ADMIN] => pfselftest, keys: None, acl: [HYPERLOGLOG], proxy: Forward,
-        summary: "Checks the forms and the estimate of HyperLogLogs.", usage: "", since: "2.8.9",
+        summary: "Tests the HyperLogLog encodings and estimator.", usage: "", since: "2.8.9",
         complexity: "O(1), but it takes seconds.";
     "pfmerge" -2 [WRITE DENYOOM] => pfmerge, keys: ALL [Value(RW ACCESS INSERT), Value(RO ACCESS)], acl: [HYPERLOGLOG],
         proxy: Forward, merge: Primary,
@@ -35,30 +35,30 @@ crate::commands! { DataHandler, HyperLogLog;
         since: "2.8.9", complexity: "O(N) for N keys, each with 16,384 registers.";
 }
 
-/// The bits of a hash that choose the register.
+/// Number of hash bits that select the register.
 const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
-/// The bits of a hash that determine the rank.
+/// Number of hash bits that determine the rank.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
-/// The header: `HYLL`, the encoding, three unused bytes, and eight bytes for the last count.
+/// The header: `HYLL`, the encoding, three unused bytes, and eight bytes for the cached cardinality.
 const HEADER: usize = 16;
 const MAGIC: &[u8] = b"HYLL";
-/// The place of the last count in the header.
+/// Offset of the cached cardinality in the header.
 const COUNT_AT: usize = 8;
-/// The highest bit of this byte says that the last count is out of date.
+/// The top bit of this byte marks the cached cardinality as stale.
 const STALE_AT: usize = 15;
 const STALE: u8 = 0x80;
 const DENSE_LEN: usize = HEADER + REGISTERS * 6 / 8;
-/// The highest value that a register can have in the sparse form.
+/// Maximum register value in the sparse encoding.
 const SPARSE_VALUE_MAX: u8 = 32;
 
-/// The sparse form of registers that are all zero.
+/// The sparse encoding of all-zero registers.
 const EMPTY: &[u8] = &[0x7f, 0xff];
 
-/// The registers. Each holds the highest rank of the elements that chose it.
+/// Each register holds the highest rank among the elements that hash to it.
 type Registers = Vec<u8>;
 
-/// A string that was checked to be a HyperLogLog.
+/// A string with a valid HyperLogLog header.
 #[derive(Clone, Copy, Debug)]
 enum Sketch<'a> {
     Dense(&'a [u8]),
@@ -80,7 +80,7 @@ impl<'a> Sketch<'a> {
         self.merge_into(&mut registers).map(|()| registers)
     }
 
-    /// Raises each of these registers to the value that the sketch has for it.
+    /// Merges this sketch into `highest` by taking the maximum of each register.
     fn merge_into(self, highest: &mut [u8]) -> CommandResult {
         match self {
             Self::Dense(body) => {
@@ -114,13 +114,14 @@ impl<'a> Sketch<'a> {
     }
 }
 
-/// The four registers in three bytes of the dense form.
+/// Unpacks four registers from three bytes of the dense encoding.
 fn unpacked([a, b, c]: [u8; 3]) -> [u8; 4] {
     [a & 63, (a >> 6 | b << 2) & 63, (b >> 4 | c << 4) & 63, c >> 2]
 }
 
-/// The latest counts, by the hash of their strings. Redis writes a count into the header, which makes PFCOUNT a write.
-/// Here it stays a read. A long string remembers its own count, and this table does that for short ones.
+/// A cache of recent cardinalities, keyed by the hash of the string. Redis caches the cardinality in the
+/// header, which makes PFCOUNT a write; here it is read-only. Long strings cache their own cardinality, so
+/// this table serves short ones.
 struct Counts {
     hasher: RandomState,
     known: [Option<(u64, u64)>; 256],
@@ -150,16 +151,17 @@ fn corrupt() -> CommandError {
     CommandError::text("INVALIDOBJ Corrupted HLL object detected")
 }
 
-/// The runs of a sparse form, which must cover all registers.
+/// Decodes a sparse body into runs. Fails unless they cover exactly all registers.
 fn runs_of(body: &[u8]) -> Result<Vec<Run>, CommandError> {
     let runs: Vec<Run> = Runs(body).take(REGISTERS + 1).collect();
     if runs.iter().map(|(_, len)| len).sum::<usize>() == REGISTERS { Ok(runs) } else { Err(corrupt()) }
 }
 
-/// A place between two runs of a sparse form: its offset, and the number of registers before it.
+/// A boundary between two sparse runs: its byte offset, and the number of registers before it.
 type Cut = (usize, usize);
 
-/// From `start` on, passes the runs that end before a register. Returns the place after them, and that before the last one of zeros.
+/// Skips the runs that end before `register`, starting at `start`. Returns the position after them, and the
+/// start of the last zero run skipped.
 fn seek(body: &[u8], start: Cut, register: usize) -> (Cut, Cut) {
     let ((mut at, mut passed), mut zeros) = (start, start);
     loop {
@@ -177,8 +179,12 @@ fn seek(body: &[u8], start: Cut, register: usize) -> (Cut, Cut) {
     ((at, passed), zeros)
 }
 
-/// A sparse form after registers were raised to these ranks, and how many were lower; `None` if none was. It becomes dense beyond `most`
-/// bytes. Only the runs between the zeros around the registers are decoded. `places` must be in order, with one rank for each register.
+/// Raises registers of a sparse sketch to the ranks in `places`, which must be sorted and have one entry per
+/// register.
+///
+/// Returns the new string and the number of registers changed, or `None` if nothing changed. The result is
+/// dense if the sparse encoding would exceed `most` bytes. Only the runs between the enclosing zero runs are
+/// decoded.
 fn raise_sparse(
     body: &[u8],
     places: &[(usize, u8)],
@@ -211,7 +217,8 @@ fn raise_sparse(
     Ok(Some((dense(&registers.collect::<Registers>()), changed)))
 }
 
-/// The runs, which begin with the register `from`, after registers were raised to these ranks; and how many were lower.
+/// Applies the ranks in `places` to `runs`, which start at register `from`. Returns the new runs and the
+/// number of registers changed.
 fn raised(runs: &[Run], mut from: usize, places: &[(usize, u8)]) -> (Vec<Run>, usize) {
     let (mut after, mut changed) = (Vec::with_capacity(runs.len() + 2 * places.len()), 0);
     let mut places = places.iter().copied().peekable();
@@ -236,7 +243,7 @@ fn dense_register(body: &[u8], index: usize) -> u8 {
     (u16::from_le_bytes(pair) >> shift) as u8 & 63
 }
 
-/// Sets a register of the dense form in place.
+/// Sets a register in place in the dense encoding.
 fn set_dense_register(text: &mut Str, index: usize, value: u8) {
     let (byte, shift) = (HEADER + index * 6 / 8, index * 6 % 8);
     let pair = [text.bytes().get(byte), text.bytes().get(byte + 1)].map(|byte| byte.copied().unwrap_or(0));
@@ -246,10 +253,10 @@ fn set_dense_register(text: &mut Str, index: usize, value: u8) {
     text.overwrite(byte, pair.to_le_bytes().get(..len).unwrap_or_default());
 }
 
-/// Neighbouring registers that are equal: their value, and their number.
+/// A run of equal registers: value and length.
 type Run = (u8, usize);
 
-/// The runs of the sparse form.
+/// Iterator over the runs of a sparse body.
 struct Runs<'a>(&'a [u8]);
 
 impl Iterator for Runs<'_> {
@@ -278,13 +285,13 @@ fn header(dense: bool) -> Vec<u8> {
     bytes
 }
 
-/// The registers in the sparse form, if that takes at most `most` bytes.
+/// Sparse-encodes the registers, if the result fits in `most` bytes.
 fn sparse(registers: &[u8], most: usize) -> Option<Vec<u8>> {
     let runs = registers.chunk_by(|a, b| a == b).filter_map(|run| Some((*run.first()?, run.len())));
     sparse_of(&runs.collect::<Vec<_>>(), most)
 }
 
-/// Like [`sparse`], for registers in runs, none of which is empty.
+/// Like [`sparse`], but takes non-empty runs.
 fn sparse_of(runs: &[Run], most: usize) -> Option<Vec<u8>> {
     let mut bytes = header(false);
     for equal in runs.chunk_by(|a, b| a.0 == b.0) {
@@ -313,7 +320,7 @@ fn dense(registers: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The register that an element chooses, and the element's rank: the position of the first bit that is set.
+/// Hashes an element to its register index and its rank (the position of the first set bit).
 fn place(element: &[u8]) -> (usize, u8) {
     const SEED: u64 = 0xadc8_3b19;
     let hash = murmur(SEED, element);
@@ -321,14 +328,15 @@ fn place(element: &[u8]) -> (usize, u8) {
     (hash as usize % REGISTERS, rank as u8)
 }
 
-/// The number of elements that registers stand for.
+/// Estimates the cardinality from the registers.
 fn estimate(registers: &[u8]) -> u64 {
     estimate_of(histogram(registers.as_chunks::<4>().0.iter().copied()))
 }
 
 /// For each value, the number of registers that have it.
 fn histogram(registers: impl Iterator<Item = [u8; 4]>) -> impl Iterator<Item = Run> {
-    // Neighbours are often equal. Each of four has its own counts, so that no increment waits for the one before.
+    // Adjacent registers are often equal. Four separate counter lanes avoid a data dependency between
+    // consecutive increments.
     let mut counts = [[0_u16; 4]; 64];
     for four in registers {
         for (lane, value) in four.into_iter().enumerate() {
@@ -341,7 +349,7 @@ fn histogram(registers: impl Iterator<Item = [u8; 4]>) -> impl Iterator<Item = R
     (0..64).zip(counts).map(|(value, lanes)| (value, lanes.into_iter().map(usize::from).sum()))
 }
 
-/// The number of elements, by Otmar Ertl's estimator (arXiv:1702.01284, algorithm 6).
+/// Estimates the cardinality with Otmar Ertl's estimator (arXiv:1702.01284, algorithm 6).
 fn estimate_of(runs: impl Iterator<Item = Run>) -> u64 {
     let mut counts = [0_u32; 64];
     for (value, len) in runs {
@@ -425,11 +433,11 @@ fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Raises registers of the dense form to these higher ranks.
+/// Raises registers of a dense sketch to the given ranks.
 fn raise(text: &mut Str, higher: &[(usize, u8)]) {
     for (index, rank) in higher {
         let body = text.bytes().get(HEADER..).unwrap_or_default();
-        // Two elements of one request may have chosen the same register.
+        // Two elements in the same request may hash to the same register.
         if dense_register(body, *index) < *rank {
             set_dense_register(text, *index, *rank);
         }
@@ -503,7 +511,8 @@ fn pfdebug(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Checks with growing numbers of elements that both forms keep the registers, and that the estimate is near.
+/// Checks, at increasing cardinalities, that both encodings round-trip and that the estimate is within
+/// tolerance.
 fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
     let mut registers = vec![0; REGISTERS];
     for count in 1..=100_000_u64 {
@@ -515,7 +524,7 @@ fn pfselftest(ctx: &mut Ctx<'_>, _: Args<'_>) -> CommandResult {
         for bytes in sparse(&registers, DENSE_LEN).into_iter().chain([dense(&registers)]) {
             if Sketch::of(&bytes)?.registers()? != registers {
                 return Err(CommandError::text(format!(
-                    "TESTFAILED the registers of {count} elements are not kept"
+                    "TESTFAILED the registers do not round-trip at {count} elements"
                 )));
             }
         }
@@ -545,7 +554,7 @@ fn pfmerge(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 mod tests {
     use super::*;
 
-    /// The registers after `count` different elements.
+    /// The registers after adding `count` distinct elements.
     fn after(count: u32) -> Registers {
         let mut registers = vec![0; REGISTERS];
         for number in 0..count {
@@ -574,7 +583,7 @@ mod tests {
         let (mut random, mut registers) = (fastrand::Rng::with_seed(1), vec![0; REGISTERS]);
         let mut bytes = sparse(&registers, 3000).unwrap();
         for round in 0..300 {
-            // Few registers at both ends and in the middle, so that runs are split and joined.
+            // Update a few registers at both ends and in the middle, so that runs get split and merged.
             let chosen = (0..30)
                 .chain(9000..9030)
                 .chain(REGISTERS - 30..REGISTERS)

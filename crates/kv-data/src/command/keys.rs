@@ -18,7 +18,7 @@ crate::commands! { DataHandler, Generic;
     "exists" -2 [READONLY FAST] => exists, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
         summary: "Determines whether one or more keys exist.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N arguments.", tips: "request_policy:multi_shard response_policy:agg_sum",
-        history: ["3.0.3" "One call takes several keys."];
+        history: ["3.0.3" "Accepts multiple keys."];
     "touch" -2 [READONLY FAST] => touch, keys: ALL [Metadata(RO)], acl: [KEYSPACE], proxy: Split(Count),
         summary: "Returns the number of existing keys out of those specified after updating the time they were last accessed.",
         usage: "key...", since: "3.2.1", complexity: "O(N) for N arguments.",
@@ -62,7 +62,7 @@ crate::commands! { DataHandler, Generic;
         complexity: "Depends on the subcommand.",
         subcommands: {
             "object|encoding" 3 [READONLY NO_KEYMISS], keys: SECOND [Value(RO)], acl: [KEYSPACE], proxy: AtMaster,
-                summary: "Returns in which form a value is kept.", usage: "key", since: "2.2.3", complexity: "O(1)",
+                summary: "Returns the encoding used to store a value.", usage: "key", since: "2.2.3", complexity: "O(1)",
                 tips: "nondeterministic_output";
             "object|freq" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
                 summary: "Returns how often a key is used, on a logarithmic scale.", usage: "key", since: "4.0.0",
@@ -70,7 +70,7 @@ crate::commands! { DataHandler, Generic;
             "object|help" 2 [LOADING STALE], keys: None, acl: [KEYSPACE], proxy: AtMaster,
                 summary: "Lists the subcommands.", usage: "", since: "6.2.0", complexity: "O(1)";
             "object|idletime" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
-                summary: "Returns for how many seconds a key was not used.", usage: "key", since: "2.2.3",
+                summary: "Returns the number of seconds since a key was last used.", usage: "key", since: "2.2.3",
                 complexity: "O(1)", tips: "nondeterministic_output";
             "object|refcount" 3 [READONLY NO_KEYMISS], keys: SECOND [Metadata(RO)], acl: [KEYSPACE], proxy: AtMaster,
                 summary: "Returns how many references a value has.", usage: "key", since: "2.2.3", complexity: "O(1)",
@@ -112,7 +112,8 @@ fn type_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Renames a key. Unless `replace` is set, the new name must be free. Returns whether the key was renamed.
+/// Renames a key. Unless `replace` is set, the destination must not exist. Returns whether the key was
+/// renamed.
 fn rename_key(ctx: &mut Ctx<'_>, args: Args<'_>, replace: bool) -> Result<bool, CommandError> {
     let (from, to) = (args.at(1), args.at(2));
     let at = ctx.at();
@@ -154,7 +155,7 @@ fn database(ctx: &Ctx<'_>, args: Args<'_>, index: usize) -> Result<usize, Comman
 const SAME_OBJECT: CommandError =
     CommandError::Text(std::borrow::Cow::Borrowed("ERR source and destination objects are the same"));
 
-/// The indices of the database numbers that COPY names.
+/// The argument indices of COPY's database numbers.
 fn databases_of_copy(args: Args<'_>) -> Vec<usize> {
     let (mut places, mut index) = (Vec::new(), 3);
     while index < args.len() {
@@ -193,7 +194,7 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let at = ctx.at();
     ctx.notify_if_missing(from);
-    // The copy of a collection that is stored on disk in chunks does not load them.
+    // Copying a chunked collection does not load its chunks from disk.
     let in_memory = ctx.keyspace.peek(at, from).filter(|entry| entry.value.parted().is_none());
     ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
     let source = ctx.keyspace.find(at, from).map(|entry| (entry.value.to_value(), entry.expire_at));

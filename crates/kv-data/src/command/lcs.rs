@@ -8,7 +8,7 @@ use crate::resp::Reply;
 
 crate::commands! { DataHandler, String;
     "lcs" -3 [READONLY] => lcs, keys: TWO [Value(RO ACCESS)], acl: [STRING], proxy: Split(Compute),
-        summary: "Finds the longest common substring.",
+        summary: "Finds the longest common subsequence of two strings.",
         usage: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", since: "7.0.0",
         complexity: "O(N * M) for strings of N and M bytes.";
 }
@@ -19,7 +19,7 @@ struct Options {
     length: bool,
     matches: bool,
     match_lengths: bool,
-    /// Shorter matches are left out.
+    /// Minimum length of a reported match.
     shortest: usize,
 }
 
@@ -51,8 +51,8 @@ impl Options {
     }
 }
 
-/// Computes one row of the table of lengths. `above` is the row for the beginning of `a` that is one byte shorter;
-/// `last` is the byte that follows it.
+/// Computes one row of the dynamic programming table. `above` is the row for the previous prefix of `a`, and
+/// `last` is the byte that extends that prefix.
 fn next_row(above: &[u32], last: u8, b: &[u8], row: &mut [u32]) {
     let mut left = 0;
     for ((cell, from_b), pair) in row.iter_mut().skip(1).zip(b).zip(above.windows(2)) {
@@ -73,11 +73,11 @@ fn length(a: &[u8], b: &[u8]) -> u32 {
     above.last().copied().unwrap_or(0)
 }
 
-/// The length of the longest common subsequence for each pair of beginnings of two strings.
+/// The LCS length for every pair of prefixes of two strings.
 struct Lengths<'a> {
     a: &'a [u8],
     b: &'a [u8],
-    /// One row of `b.len() + 1` lengths for each beginning of `a`. The first row is for the empty one.
+    /// One row of `b.len() + 1` lengths per prefix of `a`, starting with the empty prefix.
     rows: Vec<u32>,
 }
 

@@ -15,37 +15,37 @@ crate::commands! { DataHandler, List;
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Prepends one or more elements to a list. Creates the key if it doesn't exist.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
-        history: ["2.4.0" "One call takes several elements."];
+        history: ["2.4.0" "Accepts multiple elements."];
     "rpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, true),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Appends one or more elements to a list. Creates the key if it doesn't exist.",
         usage: "key element...", since: "1.0.0", complexity: "O(N) for N arguments.",
-        history: ["2.4.0" "One call takes several elements."];
+        history: ["2.4.0" "Accepts multiple elements."];
     "lpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Prepends one or more elements to a list only when the list exists.", usage: "key element...",
         since: "2.2.0", complexity: "O(N) for N arguments.",
-        history: ["4.0.0" "One call takes several elements."];
+        history: ["4.0.0" "Accepts multiple elements."];
     "rpushx" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Right, false),
         keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Appends an element to a list only when the list exists.", usage: "key element...", since: "2.2.0",
         complexity: "O(N) for N arguments.",
-        history: ["4.0.0" "One call takes several elements."];
+        history: ["4.0.0" "Accepts multiple elements."];
     "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns the first elements in a list after removing it. Deletes the list if the last element was popped.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns and removes the last elements of a list. Deletes the list if the last element was popped.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.",
         history: ["6.2.0" "New argument: a count."];
     "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Returns multiple elements from a list after removing them. Deletes the list if the last element was popped.",
         usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
-        complexity: "O(K + N) for K keys, and N elements taken.";
+        complexity: "O(K + N) for K keys, and N elements popped.";
     "llen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, List::len), keys: FIRST [Value(RO)], acl: [LIST], proxy: Forward,
         summary: "Returns the length of a list.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "lrange" 4 [READONLY] => lrange, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
@@ -64,7 +64,7 @@ crate::commands! { DataHandler, List;
         summary: "Removes elements from a list. Deletes the list if the last element was removed.",
         usage: "key count element", since: "1.0.0", complexity: "O(N) for a list of N elements.";
     "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
-        summary: "Removes elements from both ends a list. Deletes the list if all elements were trimmed.",
+        summary: "Trims a list to a range. Deletes the list if no elements remain.",
         usage: "key start stop", since: "1.0.0", complexity: "O(N) for N elements removed.";
     "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
         summary: "Returns the index of matching elements in a list.",
@@ -84,17 +84,17 @@ crate::commands! { DataHandler, List;
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes and returns the first element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
-        history: ["6.0.0" "The timeout can have a fraction."];
+        history: ["6.0.0" "Accepts a fractional timeout."];
     "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Removes and returns the last element in a list. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N) for N keys.",
-        history: ["6.0.0" "The timeout can have a fraction."];
+        history: ["6.0.0" "Accepts a fractional timeout."];
     "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops the first element from one of multiple lists. Blocks until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
-        complexity: "O(K + N) for K keys, and N elements taken.";
+        complexity: "O(K + N) for K keys, and N elements popped.";
     "blmove" 6 [WRITE DENYOOM BLOCKING] => blmove, keys: TWO [Value(RW ACCESS DELETE), Value(RW INSERT)], acl: [LIST],
         proxy: Forward, merge: Primary,
         summary: "Pops an element from a list, pushes it to another list and returns it. Blocks until an element is available otherwise. Deletes the list if the last element was moved.",
@@ -103,7 +103,7 @@ crate::commands! { DataHandler, List;
         acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops an element from a list, pushes it to another list and returns it. Block until an element is available otherwise. Deletes the list if the last element was popped.",
         usage: "source destination timeout", since: "2.2.0", complexity: "O(1)",
-        history: ["6.0.0" "The timeout can have a fraction."];
+        history: ["6.0.0" "Accepts a fractional timeout."];
 }
 
 /// The name of the type.
@@ -134,7 +134,7 @@ fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandRes
     Ok(())
 }
 
-/// Checks that there is memory to take `count` elements from one end of a list, and to reply with them.
+/// Checks that there is enough memory to pop `count` elements and reply with them.
 fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
     let Some(list) = ctx.keyspace.peek_as::<List>(ctx.at(), key)? else { return Ok(()) };
     let (len, count) = (list.len(), count.min(list.len()));
@@ -197,7 +197,7 @@ fn end(args: Args<'_>, index: usize) -> Result<End, CommandError> {
     args.choice(index, [("LEFT", End::Left), ("RIGHT", End::Right)]).ok_or(CommandError::Syntax)
 }
 
-/// Pops from the first existing list, like LMPOP. With `waits` the first argument is a timeout.
+/// Pops from the first existing list, like LMPOP. If `waits` is set, the first argument is a timeout.
 fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
     let (keys, index) = pop_keys(args, waits)?;
     let end = end(args, index)?;
@@ -403,7 +403,7 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
             Some(item)
         })?
     } else {
-        // The element must not leave its list unless the other one can take it.
+        // Make sure that the push can succeed before popping the element.
         if let Some(parted) = ctx.keyspace.read::<List>(at, to)?.and_then(List::parted) {
             let end = if to_end == End::Left { 0 } else { parted.len() - 1 };
             parted.touch_items(end..end + 1);
@@ -423,7 +423,7 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
     Ok(true)
 }
 
-/// The pop or the push that [`shift`] did at this end of the key at `at`.
+/// Expresses the effect of [`shift`] on the key at index `at` as a single-key pop or push.
 fn shift_per_key<'a>(args: Args<'a>, at: usize, value: Option<ValueRef<'_>>, end: End) -> Option<Words<'a>> {
     let (is_left, key) = (matches!(end, End::Left), args.at(at).into());
     if at == 1 {

@@ -1,4 +1,5 @@
-//! Replies with many elements of a collection in parts. They may be larger than memory, so they are made while the client takes them.
+//! Streams large replies from chunked collections. Such a reply may not fit in memory, so it is generated as
+//! the client reads it.
 
 use std::ops::Range;
 
@@ -9,21 +10,21 @@ use crate::keyspace::value::Element;
 use crate::keyspace::value::parted::{Excerpt, Parted};
 use crate::resp::Reply;
 
-/// A reply up to about this size is made at once.
+/// Replies up to roughly this size are written in one go.
 const SHORT: usize = 256 * 1024;
 
-/// What a reply has of each element.
+/// Which data the reply includes for each element.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Form {
-    /// The element of a list or a set.
+    /// A list or set element.
     Items,
-    /// Of each field of a hash that expires at this time or later: the name, the value, or both.
+    /// The name, the value or both, for each hash field that has not expired by `now`.
     Fields { names: bool, values: bool, now: u64 },
     /// A member of a sorted set.
     Members(Layout),
 }
 
-/// The elements that a reply still lacks, as they were when its command ran.
+/// The unwritten rest of a reply, as a snapshot taken when the command ran.
 #[derive(Debug)]
 pub struct LongReply {
     key: Box<[u8]>,
@@ -32,10 +33,10 @@ pub struct LongReply {
 }
 
 impl LongReply {
-    /// Adds some kilobytes to the reply. Returns whether more may follow.
+    /// Appends a few kilobytes to the reply. Returns whether more may follow.
     ///
     /// # Errors
-    /// If a part cannot be read. The reply cannot be completed then.
+    /// If a chunk cannot be read, in which case the reply cannot be completed.
     pub fn step(&mut self, reply: &mut Reply<'_>) -> Result<bool, Unreadable> {
         let form = self.form;
         let more = self.excerpt.step(|element| match (form, element) {
@@ -57,17 +58,18 @@ impl LongReply {
         more.map_err(|cause| Unreadable::new(&self.key, cause))
     }
 
-    /// Adds all the rest.
+    /// Appends all remaining elements.
     ///
     /// # Errors
-    /// As with [`LongReply::step`].
+    /// See [`LongReply::step`].
     pub fn finish(mut self, reply: &mut Reply<'_>) -> Result<(), Unreadable> {
         while !reply.is_full() && self.step(reply)? {}
         Ok(())
     }
 }
 
-/// Ends a reply, whose head is written, with the elements at some positions.
+/// Completes a reply with the elements in `range`, deferring them if the reply is large. The header must
+/// already be written.
 pub(super) fn end_with(
     (reply, effects): (&mut Reply<'_>, &mut Effects),
     (key, parted): (&[u8], &Parted),

@@ -1,6 +1,7 @@
-//! The commands on data. Each module holds a group of commands, and their rows of the command table.
+//! The data commands. Each submodule implements a group of commands and defines their command table entries.
 //!
-//! The caller provides the data and a buffer for the reply ([`Ctx`]). After the command, [`Effects`] say what changed.
+//! The caller provides the keyspace and a reply buffer in [`Ctx`]. After the command runs, [`Effects`]
+//! describes what changed.
 
 mod args;
 mod bitfields;
@@ -56,10 +57,10 @@ pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
 /// The result of a command. On success the reply was written; otherwise the error is the reply.
 pub type CommandResult = Result<(), CommandError>;
 
-/// The commands on data.
+/// All data commands.
 pub const COMMANDS: &[&[CommandSpec<DataHandler>]] = &[&row::specs::<_, { row::count(ROWS) }>(ROWS)];
 
-/// The rows of the commands on data, by modules.
+/// The command table entries of all data commands, grouped by module.
 #[doc(hidden)]
 pub const ROWS: &[&[row::Row<DataHandler>]] = &[
     strings::COMMANDS,

@@ -1,5 +1,5 @@
-//! Which parts of a collection a request is likely to read, so that other threads can read them before it runs. No result depends on
-//! this module: a command reads by itself what it lacks.
+//! Predicts which chunks ("parts") of a collection a request will read, so that background threads can
+//! prefetch them. This is only an optimization: a command loads any missing chunk itself.
 
 use super::data::{resolve_index, resolve_range};
 use super::{Args, streams, zranges};
@@ -9,21 +9,22 @@ use crate::keyspace::value::stream::StreamId;
 use crate::keyspace::value::{List, Stream, ZSet};
 use crate::keyspace::{EntryRef, Keyspace, ValueRef};
 
-/// The most elements of a scan or a pop that are looked at.
+/// Maximum number of elements to prefetch for a scan or a pop.
 const MOST: usize = 256;
-/// The most bytes of a number as text.
+/// Maximum length of a formatted number.
 const NUMBER: usize = 24;
 
-/// The reads for one key of a request.
+/// The disk reads needed for one key of a request.
 #[derive(Debug)]
 pub struct Missing {
-    /// The parts that are not in memory.
+    /// The chunks that are not in memory.
     pub fetches: Vec<Fetch>,
-    /// These parts may tell of further ones.
+    /// Whether loading these chunks may reveal more chunks to fetch.
     pub leads_on: bool,
 }
 
-/// The parts that the command `name` lacks of the entry for its argument `at`.
+/// Returns the chunks of `entry` that command `name` needs and that are not in memory. `at` is the key's
+/// argument index.
 #[must_use]
 pub fn missing(keyspace: &Keyspace, name: &str, args: Args<'_>, at: usize, entry: &EntryRef<'_>) -> Missing {
     let mut leads_on = false;
@@ -40,12 +41,12 @@ pub fn missing(keyspace: &Keyspace, name: &str, args: Args<'_>, at: usize, entry
     Missing { leads_on: leads_on && !fetches.is_empty(), fetches }
 }
 
-/// The index behind the first argument from `from` on that is this word.
+/// Finds `word` at or after index `from`, and returns the index that follows it.
 fn behind(args: Args<'_>, from: usize, word: &str) -> Option<usize> {
     (from..args.len()).find(|index| args.is(*index, word)).map(|index| index + 1)
 }
 
-/// The count at an index, or 1.
+/// Parses the count at `index`, defaulting to 1.
 fn count(args: Args<'_>, index: Option<usize>) -> usize {
     let count = index.and_then(|index| usize::try_from(args.integer(index).ok()?).ok());
     count.unwrap_or(1).min(MOST)

@@ -2,12 +2,12 @@
 
 use super::geohash::Place;
 
-/// An area within at least three corners.
+/// A polygon with at least three vertices.
 #[derive(Debug)]
 pub(super) struct Polygon(pub(super) Vec<Place>);
 
 impl Polygon {
-    /// The place from which distances are measured: the mean of the corners on the sphere.
+    /// The point that distances are measured from: the spherical mean of the vertices.
     pub(super) fn centre(&self) -> Place {
         let [x, y, z] = self.0.iter().fold([0.0; 3], |[x, y, z], corner| {
             let (longitude, latitude) = (corner.longitude.to_radians(), corner.latitude.to_radians());
@@ -16,7 +16,7 @@ impl Polygon {
         Place { longitude: y.atan2(x).to_degrees(), latitude: z.atan2(x.hypot(y)).to_degrees() }
     }
 
-    /// Whether a line from the place to the east crosses an odd number of edges.
+    /// Point-in-polygon test: whether a ray cast eastward from the point crosses an odd number of edges.
     pub(super) fn contains(&self, place: Place) -> bool {
         let edges = self.0.iter().zip(self.0.iter().cycle().skip(self.0.len().saturating_sub(1)));
         let crossed = edges.filter(|(from, to)| {
@@ -28,7 +28,7 @@ impl Polygon {
         crossed.count() % 2 == 1
     }
 
-    /// The south-western and the north-eastern corner of the smallest box around the polygon.
+    /// The south-west and north-east corners of the bounding box.
     pub(super) fn bounds(&self) -> (Place, Place) {
         let outermost = |pick: fn(f64, f64) -> f64| Place {
             longitude: self.0.iter().map(|corner| corner.longitude).reduce(pick).unwrap_or(0.0),

@@ -1,10 +1,10 @@
-//! Counts the bits that are set, with the widest instructions that the processor has.
+//! Population count using the widest instructions that the CPU supports.
 #![cfg_attr(
     target_arch = "x86_64",
-    expect(unsafe_code, reason = "calls of functions for a processor that was asked first")
+    expect(unsafe_code, reason = "calls target_feature functions after runtime feature detection")
 )]
 
-/// The compiler turns this loop into the vector instructions that the caller may use.
+/// The compiler vectorizes this loop using the caller's target features.
 #[inline(always)]
 fn count(bytes: &[u8]) -> usize {
     let (words, rest) = bytes.as_chunks::<8>();

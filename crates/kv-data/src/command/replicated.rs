@@ -1,11 +1,12 @@
-//! What a replication stream holds besides commands on data, and the `MULTI` and `EXEC` around them.
+//! Classifies the commands in a replication stream other than data commands and their enclosing `MULTI` and
+//! `EXEC`.
 
 use super::Args;
 
-/// A command that changes no key.
+/// A replicated command that does not modify any key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beside {
-    /// Nothing to be done with data: PING, REPLCONF, an empty line.
+    /// No effect on data: PING, REPLCONF or an empty line.
     Nothing,
     /// SELECT.
     Select,
@@ -13,13 +14,13 @@ pub enum Beside {
     Message,
     /// SPUBLISH.
     ShardMessage,
-    /// Changes libraries of functions.
+    /// Modifies function libraries.
     Function,
     /// SCRIPT, which Redis replicated before 7.0.
     LeftOut,
 }
 
-/// What a command of a stream is, if it is none on data.
+/// Classifies a replicated command. Returns `None` for data commands.
 #[must_use]
 pub fn beside_data(args: Args<'_>) -> Option<Beside> {
     const NAMES: [(&str, Beside); 7] = [

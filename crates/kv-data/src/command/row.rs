@@ -1,7 +1,7 @@
-//! A row of the command table, which says all about a command. The node and the proxy share this module; other programs
+//! A command table entry ("row"), which fully describes a command. The node and the proxy share this module; other programs
 //! should not rely on it.
 //!
-//! A row is written with [`commands!`](crate::commands):
+//! Entries are defined with [`commands!`](crate::commands):
 //!
 //! ```
 //! kv_data::commands! { kv_data::command::DataHandler, String;
@@ -10,7 +10,7 @@
 //! }
 //! ```
 //!
-//! It does not compile if it lacks a part, such as the access to its key:
+//! An incomplete entry, such as one without key access, does not compile:
 //!
 //! ```compile_fail,E0080
 //! kv_data::commands! { kv_data::command::DataHandler, String;
@@ -19,7 +19,7 @@
 //! }
 //! ```
 //!
-//! Nor if it overwrites a key without asking for the right to write:
+//! Neither does an entry that overwrites a key without requiring write permission:
 //!
 //! ```compile_fail,E0080
 //! kv_data::commands! { kv_data::command::DataHandler, String;
@@ -45,47 +45,49 @@ use crate::keyspace::ValueRef;
 /// The name and the arguments of a command.
 pub type Words<'a> = Vec<Cow<'a, [u8]>>;
 
-/// A command. `H` is the type of its handler.
+/// A command table entry. `H` is the handler type.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<H: 'static> {
-    /// What each request needs. Its list of subcommands is empty.
+    /// The fields needed on every request. Its subcommand list is empty.
     pub spec: CommandSpec<H>,
-    /// What ACLs, the proxy and `COMMAND` need besides.
+    /// Additional fields for ACLs, the proxy and `COMMAND`.
     pub details: &'static Details,
     /// The subcommands. The command's handler runs them.
     pub subcommands: &'static [Row<()>],
 }
 
-/// The rights that a command needs, its way through the proxy, and its manual.
+/// A command's required permissions, proxy routing and documentation.
 #[derive(Clone, Copy, Debug)]
 pub struct Details {
-    /// The access to each group of keys, in order. The last one holds for all keys but the first.
+    /// How each group of keys is accessed, in order. The last entry applies to all keys after the first.
     pub access: &'static [Access],
-    /// The access to the first key, if a request needs less than the command may.
+    /// Overrides the access to the first key when a particular request needs less than the command's maximum.
     pub variable: fn(Args<'_>) -> Option<Access>,
-    /// What else the user needs rights to.
+    /// Resources other than keys that the user needs permission for.
     pub scope: Scope,
-    /// The categories that do not follow from the flags.
+    /// ACL categories that are not implied by the flags.
     pub acl: Categories,
     /// What the proxy does with the command.
     pub proxy: Handling,
     /// What an active-active site does with the command, if it writes.
     pub merge: Option<Merge>,
-    /// For a write to several keys: a command that does the same to the key at this index alone, given the key's value
-    /// afterwards. Without one, moving slots and active-active sites may send that whole value.
+    /// For multi-key writes: builds an equivalent single-key command for the key at the given index, from
+    /// that key's new value. Without this, slot migration and active-active replication may have to send the
+    /// whole value.
     pub per_key: for<'a> fn(Args<'a>, usize, Option<ValueRef<'_>>) -> Option<Words<'a>>,
     /// The arguments. `[...]` is optional, `|` separates alternatives, `<...>` groups, and `...` repeats.
     pub usage: &'static str,
-    /// How the time grows with the data, in the structures of this node. A packed collection counts as constant.
+    /// Time complexity for this implementation's data structures. Operations on a packed collection count as
+    /// constant time.
     pub complexity: &'static str,
-    /// The command tips for clients of a cluster, separated by spaces.
+    /// Space-separated command tips for cluster clients.
     pub tips: &'static str,
-    /// Versions and their changes, the oldest first. The versions are those of Redis up to 7.2, and of Valkey from 8.0 on.
+    /// Changes by version, oldest first. Version numbers refer to Redis up to 7.2, and to Valkey from 8.0.
     pub history: &'static [(&'static str, &'static str)],
 }
 
 impl Details {
-    /// The details of a command without keys, about which there is nothing to say.
+    /// Defaults: no keys and no documentation.
     pub const NONE: Self = Self {
         access: &[],
         variable: |_| None,
@@ -100,14 +102,14 @@ impl Details {
         history: &[],
     };
 
-    /// The index of each key of a request, and the access to it.
+    /// Yields the index and access of each key in a request.
     pub fn keys(&self, keys: KeySpec, args: Args<'_>) -> impl Iterator<Item = (usize, Access)> + use<> {
         let first = (self.variable)(args).or(self.access.first().copied()).unwrap_or(Access::NONE);
         let others = self.access.last().copied().unwrap_or(Access::NONE);
         keys.indices(args).zip(std::iter::once(first).chain(std::iter::repeat(others)))
     }
 
-    /// Whether a request may read keys that it does not name, by a pattern.
+    /// Whether the request may read additional keys through a pattern.
     #[must_use]
     pub fn reads_by_pattern(&self, args: Args<'_>) -> bool {
         matches!(self.scope, Scope::KeyPatterns(option) if option(args).is_some())
@@ -115,26 +117,29 @@ impl Details {
 }
 
 impl<H: Copy> Row<H> {
-    /// This command with another handler.
+    /// Returns a copy with a different handler.
     #[must_use]
     pub fn run_by<T: Copy>(&self, handler: T) -> Row<T> {
         Row { spec: self.spec.run_by(handler), details: self.details, subcommands: self.subcommands }
     }
 }
 
-/// The row of a command on data, by its name in any case.
+/// Looks up a data command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static Row<DataHandler>> {
     static BY_NAME: LazyLock<foldhash::HashMap<&[u8], &Row<DataHandler>>> =
         LazyLock::new(|| ROWS.iter().copied().flatten().map(|row| (row.spec.name.as_bytes(), row)).collect());
     BY_NAME.get(name.to_ascii_lowercase().as_slice()).copied()
 }
 
-/// Stops the compiler at a row whose flags, keys and access do not fit together.
+/// Compile-time check that each entry's flags, keys and key access are consistent.
 pub const fn check<H>(mut rows: &[Row<H>]) {
     while let [row, rest @ ..] = rows {
         let (has_keys, mut access) = (!matches!(row.spec.keys, KeySpec::None), row.details.access);
-        // Subcommands say themselves what they do with the keys.
-        assert!(has_keys != access.is_empty() || !row.subcommands.is_empty(), "keys need their access");
+        // Subcommands declare their own key access.
+        assert!(
+            has_keys != access.is_empty() || !row.subcommands.is_empty(),
+            "keys and key access must be declared together"
+        );
         let (flags, mut changes) = (row.spec.flags, false);
         while let [one, others @ ..] = access {
             one.check();
@@ -143,20 +148,20 @@ pub const fn check<H>(mut rows: &[Row<H>]) {
         }
         assert!(
             changes || !flags.contains(Flags::WRITE) || row.details.access.is_empty(),
-            "WRITE changes a key"
+            "a WRITE command must modify a key"
         );
-        assert!(!changes || !flags.contains(Flags::READONLY), "READONLY changes no key");
+        assert!(!changes || !flags.contains(Flags::READONLY), "a READONLY command must not modify a key");
         let is_leaf = row.subcommands.is_empty();
         assert!(
             !is_leaf || flags.contains(Flags::WRITE) == row.details.merge.is_some(),
-            "WRITE needs its merge"
+            "WRITE and a merge rule must be declared together"
         );
         check(row.subcommands);
         rows = rest;
     }
 }
 
-/// The number of commands in several lists.
+/// The total number of commands in `lists`.
 #[must_use]
 pub const fn count<H>(lists: &[&[Row<H>]]) -> usize {
     match lists {
@@ -165,9 +170,9 @@ pub const fn count<H>(lists: &[&[Row<H>]]) -> usize {
     }
 }
 
-/// The first `N` commands of several lists, without their details.
+/// Flattens the specs of the first `N` commands in `lists`.
 #[must_use]
-#[expect(clippy::indexing_slicing, reason = "the compiler runs this")]
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 pub const fn specs<H: Copy, const N: usize>(lists: &[&[Row<H>]]) -> [CommandSpec<H>; N] {
     let (mut all, mut done, mut list, mut index) = ([lists[0][0].spec; N], 0, 0, 0);
     while done < N {
@@ -178,10 +183,12 @@ pub const fn specs<H: Copy, const N: usize>(lists: &[&[Row<H>]]) -> [CommandSpec
     all
 }
 
-/// Defines `COMMANDS`, a module's part of the command table. The type of the handlers and the group come first.
+/// Defines `COMMANDS`, a module's part of the command table. The handler type and the command group come
+/// first.
 ///
-/// A row begins with name, arity, flags and handler. The labelled parts are fields of [`CommandSpec`] and [`Details`], in
-/// the order of the pattern below. Subcommands are rows without a handler.
+/// Each entry starts with the name, arity, flags and handler. The labelled values are fields of
+/// [`CommandSpec`] and [`Details`], and must appear in the order of the pattern below. Subcommands are
+/// entries without a handler.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! commands {

@@ -3,36 +3,36 @@
 /// What the proxy does with a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
-    /// The node of its keys runs the command. Without keys the first master does.
+    /// Sent to the node that owns its keys, or to the first master if it has no keys.
     Forward,
-    /// As `Forward`, but never at a replica: the reply or the effect depends on the node.
+    /// Like `Forward`, but never sent to a replica, because the reply or effect is node-specific.
     AtMaster,
-    /// As `AtMaster`. The command may write, also keys that it does not name.
+    /// Like `AtMaster`. The command may write, even to undeclared keys.
     Script,
-    /// As `AtMaster`. The command changes no key, but must not run twice.
+    /// Like `AtMaster`. The command modifies no keys, but must not run twice.
     Publish,
-    /// With keys of several slots, the command is taken apart.
+    /// Split into several commands if its keys span slots.
     Split(Split),
-    /// Each master runs the command.
+    /// Sent to every master.
     Masters(Combine),
-    /// Each master runs the command, on a connection that no other request holds up.
+    /// Sent to every master, on a connection where it cannot be stuck behind other requests.
     Urgent(Combine),
-    /// Each node runs the command, so that its effect outlasts a failover.
+    /// Sent to every node, so that its effect survives a failover.
     Nodes,
-    /// The masters run the command one after the other.
+    /// Iterates over the masters one at a time.
     Scan,
-    /// The command concerns the client's connection or the proxy.
+    /// Handled by the proxy, because it applies to the client connection or to the proxy itself.
     Local(Local),
     /// The client gets an error.
     Refuse(Unavailable),
 }
 
-/// Why the proxy refuses a command.
+/// Why the proxy rejects a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unavailable {
-    /// The proxy appears as a server without a cluster.
+    /// The proxy presents itself as a standalone server.
     NoCluster,
-    /// The command concerns one node.
+    /// The command is node-specific.
     OneNode,
 }
 
@@ -43,44 +43,45 @@ impl Unavailable {
         match self {
             Self::NoCluster => "ERR This instance has cluster support disabled",
             Self::OneNode => {
-                "ERR this command concerns one node, and the proxy stands for many: connect to the node itself"
+                "ERR this command applies to a single node and is not available through the proxy: \
+                 connect to the node itself"
             }
         }
     }
 }
 
-/// How a command with keys of several slots is taken apart.
+/// How a command whose keys span slots is split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split {
-    /// Keys, with a value for each in the reply.
+    /// Takes keys, and replies with one value per key.
     Values,
-    /// Keys, with their number as the reply.
+    /// Takes keys, and replies with a count.
     Count,
-    /// Keys and values in turn.
+    /// Takes alternating keys and values.
     Pairs,
-    /// Streams, and an ID for each.
+    /// Takes streams, followed by one ID per stream.
     Streams,
     /// The proxy fetches the values, and runs the command itself.
     Compute,
 }
 
-/// How the replies of several nodes become one.
+/// How replies from several nodes are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Combine {
     /// The first reply, if none is an error.
     First,
-    /// The first reply that is no error.
+    /// The first non-error reply.
     AnySuccess,
     Sum,
-    /// The items of all lists.
+    /// The concatenation of all arrays.
     Concat,
-    /// Lists of 0 and 1: an item is 1 if it is in all of them.
+    /// The element-wise AND of arrays of 0s and 1s.
     And,
-    /// Lists of names and numbers: the numbers of each name are added.
+    /// Arrays of name/count pairs, summed by name.
     SumPairs,
-    /// One of the replies that are no nil.
+    /// A random non-nil reply.
     Random,
-    /// A report on the server, such as the text of `INFO` or a log. The proxy has a rule for each.
+    /// A server report, such as `INFO` or a log. The proxy has a merge rule for each.
     Info,
 }
 
@@ -94,7 +95,7 @@ pub enum Local {
     Quit,
     Ping,
     Echo,
-    /// `READONLY` and `READWRITE`. The settings of the proxy decide who answers reads.
+    /// `READONLY` and `READWRITE`. Read routing is determined by the proxy's configuration instead.
     Preference,
     Client,
     Proxy,
@@ -110,7 +111,7 @@ pub enum Local {
 }
 
 impl Handling {
-    /// Whether the command may have an effect, whatever its flags say.
+    /// Whether the command may have side effects, regardless of its flags.
     #[must_use]
     pub fn may_write(self) -> bool {
         matches!(
