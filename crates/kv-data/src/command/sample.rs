@@ -1,4 +1,4 @@
-//! Random choices of HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
+//! Random sampling for HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
 
 use std::collections::HashSet;
 
@@ -6,10 +6,10 @@ use super::data::negatable;
 use super::{Args, CommandError};
 use crate::resp::{Reply, Shortfall};
 
-/// The most elements that a negative count may ask for. The size of the value does not limit such a reply.
+/// Maximum number of elements for a negative count, whose reply is not bounded by the size of the collection.
 const REPEATS_MAX: i64 = 1 << 24;
 
-/// The count at `index`. A positive count asks for different elements, a negative one for elements that may repeat.
+/// Parses the count at `index`. A positive count requests distinct elements; a negative count allows repeats.
 pub(super) fn count(args: Args<'_>, index: usize) -> Result<i64, CommandError> {
     let count = negatable(args, index)?;
     if count < -REPEATS_MAX {
@@ -18,7 +18,7 @@ pub(super) fn count(args: Args<'_>, index: usize) -> Result<i64, CommandError> {
     Ok(count)
 }
 
-/// Reads `count [option]` after the key. With the option each element takes two places in the reply.
+/// Parses `count [option]` after the key. With the option, the reply has two items per element.
 pub(super) fn count_with(args: Args<'_>, option: &str) -> Result<(i64, bool), CommandError> {
     match (count(args, 2)?, args.len() > 3) {
         (_, true) if args.len() > 4 || !args.is(3, option) => Err(CommandError::Syntax),
@@ -27,7 +27,7 @@ pub(super) fn count_with(args: Args<'_>, option: &str) -> Result<(i64, bool), Co
     }
 }
 
-/// Checks that there is memory to pick `count` of `len` elements, each of which is referenced by a `T`.
+/// Checks that there is enough memory to pick `count` of `len` elements, each represented by a `T`.
 pub(super) fn ensure<T>(reply: &Reply<'_>, len: usize, count: i64) -> Result<(), Shortfall> {
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let picked = if count < 0 && len > 0 { wanted } else { wanted.min(len) };
@@ -36,7 +36,7 @@ pub(super) fn ensure<T>(reply: &Reply<'_>, len: usize, count: i64) -> Result<(),
     reply.ensure(picked * size_of::<usize>() + 2 * (picked + listed) * size_of::<T>())
 }
 
-/// Random positions below `len`, in the number and kind that `count` asks for.
+/// Picks `count` random indices below `len`. A negative count allows repeats.
 pub(super) fn pick(random: &mut fastrand::Rng, len: usize, count: i64) -> Vec<usize> {
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if len == 0 {
@@ -50,7 +50,7 @@ pub(super) fn pick(random: &mut fastrand::Rng, len: usize, count: i64) -> Vec<us
     }
 }
 
-/// `wanted` different positions below `len`. Each choice has the same probability (Floyd's algorithm).
+/// Picks `wanted` distinct indices below `len`, uniformly at random (Floyd's algorithm).
 fn distinct(random: &mut fastrand::Rng, len: usize, wanted: usize) -> Vec<usize> {
     let mut chosen = HashSet::with_capacity(wanted);
     for top in len - wanted..len {

@@ -9,7 +9,7 @@ crate::commands! { DataHandler, Generic;
     "scan" -2 [READONLY] => scan, keys: None, acl: [KEYSPACE], proxy: Scan,
         summary: "Iterates over the key names in the database.",
         usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a whole pass looks at every element.",
+        complexity: "O(N) for a COUNT of N; a full iteration visits every element.",
         tips: "nondeterministic_output request_policy:special response_policy:special",
         history: ["6.0.0" "New option: TYPE."];
     "keys" 2 [READONLY] => keys, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(Concat),
@@ -24,20 +24,20 @@ crate::commands! { DataHandler, Generic;
         tips: "request_policy:all_shards response_policy:agg_sum";
 }
 
-/// The words for a reply without values or scores, and the commands that have them.
+/// The options that omit values or scores from the reply, and the command that accepts each.
 const BARE: [(&str, &str); 2] = [("NOVALUES", "HSCAN"), ("NOSCORES", "ZSCAN")];
 
-/// The names of all types, as TYPE gives them.
+/// All type names, as returned by TYPE.
 const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "stream", "bloomfltr"];
 
-/// The option that only one of the commands has.
+/// The command-specific option that a scan command accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Own {
-    /// No such option.
+    /// No extra option.
     Nothing,
     /// `TYPE`, for SCAN.
     Type,
-    /// This word. With it the reply has only names, without values or scores.
+    /// A keyword that omits values or scores from the reply.
     Bare(&'static str),
 }
 
@@ -46,21 +46,21 @@ pub(super) enum Own {
 pub(super) struct ScanOptions<'a> {
     pub(super) cursor: u64,
     pub(super) count: usize,
-    /// The reply has only names.
+    /// Whether to omit values or scores from the reply.
     pub(super) bare: bool,
     pattern: Option<&'a [u8]>,
     type_name: Option<&'a [u8]>,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads the cursor at `index`.
+    /// Parses the cursor at `index`.
     pub(super) fn cursor(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
         let cursor =
             args.text(index).ok().and_then(|text| if text == "-0" { Some(0) } else { text.parse().ok() });
         cursor.ok_or(CommandError::text("ERR invalid cursor"))
     }
 
-    /// Reads the cursor at `index` and the options after it.
+    /// Parses the cursor at `index` and the options after it.
     pub(super) fn parse(args: Args<'a>, index: usize, own: Own) -> Result<Self, CommandError> {
         let cursor = Self::cursor(args, index)?;
         let mut options = Self { cursor, count: 10, bare: false, pattern: None, type_name: None };
@@ -96,7 +96,7 @@ impl<'a> ScanOptions<'a> {
         Ok(options)
     }
 
-    /// Whether `name` matches the pattern. Without a pattern every name does.
+    /// Whether `name` matches the pattern. Always true if there is no pattern.
     pub(super) fn shows(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob_match(pattern, name))
     }
@@ -115,12 +115,12 @@ impl Ctx<'_> {
     }
 }
 
-/// The time by which keys count as expired for this command.
+/// The timestamp that this command uses for expiry checks.
 fn expiry_clock(ctx: &Ctx<'_>) -> u64 {
     if ctx.keyspace.expiry_mode() == ExpiryMode::Ignore { 0 } else { ctx.now }
 }
 
-/// A master removes the expired keys that the scan would have shown.
+/// On a master, also deletes the expired keys that match the scan.
 fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = ScanOptions::parse(args, 1, Own::Type)?;
     let (mut keys, mut count) = (Vec::with_capacity(1024), 0);
@@ -157,8 +157,8 @@ fn keys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// A master removes the expired keys that it draws. A node that must keep them names one of them if it draws nothing
-/// else, as Redis and Valkey do: its database is not empty.
+/// A master deletes any expired keys that it samples. A node that cannot delete them returns an expired key
+/// if it finds no other, because its database is not empty. Redis and Valkey do the same.
 fn randomkey(ctx: &mut Ctx<'_>, _args: Args<'_>) -> CommandResult {
     const ATTEMPTS: usize = 100;
     let (at, mut drawn) = (ctx.at(), None::<Box<[u8]>>);

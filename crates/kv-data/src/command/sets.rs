@@ -14,12 +14,12 @@ crate::commands! { DataHandler, Set;
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Adds one or more members to a set. Creates the key if it doesn't exist.", usage: "key member...",
         since: "1.0.0", complexity: "O(N) for N arguments.",
-        history: ["2.4.0" "One call takes several elements."];
+        history: ["2.4.0" "Accepts multiple elements."];
     "srem" -3 [WRITE FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Removes one or more members from a set. Deletes the set if the last member was removed.",
         usage: "key member...", since: "1.0.0", complexity: "O(N) for N arguments.",
-        history: ["2.4.0" "One call takes several elements."];
+        history: ["2.4.0" "Accepts multiple elements."];
     "smembers" 2 [READONLY] => smembers, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
         summary: "Returns all members of a set.", usage: "key", since: "1.0.0",
         complexity: "O(N) for N elements in the reply.", tips: "nondeterministic_output_order";
@@ -33,7 +33,7 @@ crate::commands! { DataHandler, Set;
         summary: "Returns the number of members in a set.", usage: "key", since: "1.0.0", complexity: "O(1)";
     "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
         summary: "Returns one or more random members from a set after removing them. Deletes the set if the last member was popped.",
-        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements taken.", tips: "nondeterministic_output",
+        usage: "key [count]", since: "1.0.0", complexity: "O(N) for N elements popped.", tips: "nondeterministic_output",
         history: ["3.2.0" "New argument: a count."];
     "srandmember" -2 [READONLY] => srandmember, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: Forward,
         summary: "Get one or multiple random members from a set", usage: "key [count]", since: "1.0.0",
@@ -76,7 +76,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N) for N members in all sets.";
     "sscan" -3 [READONLY] => sscan, keys: FIRST [Value(RO ACCESS)], acl: [SET], proxy: AtMaster,
         summary: "Iterates over members of a set.", usage: "key cursor [MATCH pattern] [COUNT count]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a whole pass looks at every element.", tips: "nondeterministic_output";
+        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output";
 }
 
 fn sadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
@@ -128,14 +128,16 @@ fn smismember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The most members that are replicated in one command. Replicas before Redis 7.0 accept at most 1024 x 1024 arguments.
+/// Maximum number of members per replicated command. Replicas older than Redis 7.0 accept at most 1024 x 1024
+/// arguments.
 const MOST_ARGS: usize = 1024 * 1024 - 2;
 
 /// Removes `count` random members, and replicates their names.
 fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, CommandError> {
     let at = ctx.at();
     if let Some(set) = ctx.keyspace.peek_as::<Set>(at, key)? {
-        // The members are not chosen yet. Each is copied out of the set, into the reply, and twice for replication.
+        // Estimate from the average size, since the members are not chosen yet. Each is copied out of the
+        // set, into the reply, and twice for replication.
         let average = ValueRef::Set(set).memory() / set.len().max(1) + element_bytes(&[]);
         ctx.reply.ensure(4 * average * count.min(set.len()))?;
     }
@@ -231,7 +233,7 @@ fn sets<'k>(
     keys.iter().map(|key| Ok(keyspace.peek_as::<Set>(at, key)?)).collect()
 }
 
-/// The members that are in every set. The loop runs over the smallest set.
+/// The intersection of the sets, computed by iterating over the smallest.
 fn common<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
     let mut sets = sets.iter().copied().collect::<Option<Vec<&Set>>>().unwrap_or_default();
     sets.sort_by_key(|set| set.len());
@@ -274,7 +276,7 @@ fn sdiff(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Stores the combination of several sets.
+/// Stores the result of a set operation.
 fn store(
     ctx: &mut Ctx<'_>,
     args: Args<'_>,

@@ -1,11 +1,11 @@
-//! The command in which the stream of an active-active shard has its changes.
+//! The internal CRDT command, which carries updates in the replication stream of an active-active shard.
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 
 crate::commands! { DataHandler, Server;
     "crdt" 3 [WRITE ADMIN] => crdt, keys: FIRST [Value(RW UPDATE)], acl: [], proxy: Refuse(OneNode),
         merge: Never("only masters send it"),
-        summary: "An internal command by which an active-active master replicates a change.", usage: "key update",
+        summary: "An internal command that an active-active master uses to replicate a change.", usage: "key update",
         since: "7.2.0", complexity: "O(N) for N bytes.";
 }
 

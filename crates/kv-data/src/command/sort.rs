@@ -27,14 +27,14 @@ crate::commands! { DataHandler, Generic;
 
 type Element = Box<[u8]>;
 
-/// Where to find the value that belongs to an element.
+/// A BY or GET pattern, which maps an element to a value.
 #[derive(Clone, Copy, Debug)]
 enum Pattern<'a> {
     /// `#`: the element itself.
     Itself,
-    /// A pattern without `*`. It leads to no value.
+    /// A pattern without `*`, which never resolves to a value.
     Nowhere,
-    /// A key whose name contains the element between `before` and `after`, or a field of the hash there.
+    /// The key `before` + element + `after`, or a field of the hash at that key.
     Key { before: &'a [u8], after: &'a [u8], field: Option<&'a [u8]> },
 }
 
@@ -50,7 +50,7 @@ impl<'a> Pattern<'a> {
         Self::Key { before, after, field: arrow.and_then(|at| rest.get(at + 2..)) }
     }
 
-    /// The value that the pattern leads to for this element.
+    /// Looks up the pattern's value for `element`.
     fn follow(self, ctx: &mut Ctx<'_>, element: &[u8]) -> Result<Option<Element>, CommandError> {
         let (before, after, field) = match self {
             Self::Itself => return Ok(Some(element.into())),
@@ -63,7 +63,8 @@ impl<'a> Pattern<'a> {
         }
         let copy = match field {
             Some(field) => {
-                // A replica runs SORT with STORE again, and would see a field that is only hidden.
+                // Replicas re-execute SORT with STORE, and would see an expired field unless it is actually
+                // deleted.
                 if ctx.keyspace.expiry_mode() == ExpiryMode::Delete {
                     ctx.keyspace.lapse_if_due(at, &key, std::iter::once(field));
                 }
@@ -80,7 +81,7 @@ impl<'a> Pattern<'a> {
         Ok(copy.transpose()?)
     }
 
-    /// Whether the keys of the pattern are in the slot of `key` for every element.
+    /// Whether every key that the pattern can produce is in the same slot as `key`.
     fn stays_with(text: &[u8], key: &[u8], groups: &KeyGroups) -> bool {
         let head = text.split(|byte| *byte == b'*').next().unwrap_or_default();
         groups.slot_of_all(head) == Some(groups.slot(key))
@@ -148,14 +149,14 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// Whether the elements keep the order in which they are stored. A stored result of a set is always sorted, because
-    /// the order within a set differs between nodes. So is one that a script gets, as in Redis.
+    /// Whether the elements keep their stored order. A set is always sorted if the result is stored, because
+    /// set order differs between nodes. As in Redis, it is also sorted when called from a script.
     fn is_unsorted(&self, is_set: bool) -> bool {
         matches!(self.by, Some(Pattern::Nowhere | Pattern::Itself))
             && !(is_set && (self.store.is_some() || self.is_part))
     }
 
-    /// The range of elements that is needed, if they are not sorted.
+    /// The range of elements to read. LIMIT narrows it only if no sorting is needed.
     fn window(&self, len: usize, is_set: bool) -> Range<usize> {
         let Some((first, count)) = self.limit.filter(|_| self.is_unsorted(is_set)) else { return 0..len };
         let first = usize::try_from(first).unwrap_or(0).min(len);
@@ -163,7 +164,7 @@ impl<'a> Options<'a> {
         if self.descending { len - end..len - first } else { first..end }
     }
 
-    /// Sorts the elements, unless they keep their order.
+    /// Sorts the elements, unless sorting is disabled.
     fn order(
         &self,
         ctx: &mut Ctx<'_>,
@@ -200,7 +201,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// The value by which an element is sorted.
+/// An element's sort key.
 #[derive(Debug)]
 enum Weight {
     Text(Option<Element>),
@@ -212,7 +213,7 @@ impl Weight {
         if alphabetic {
             return Ok(Self::Text(text));
         }
-        // Numbers are read as in Redis: up to the first zero byte, and an empty text is 0.
+        // Parse numbers as Redis does: stop at the first NUL byte, and treat an empty string as 0.
         let digits = text.as_deref().and_then(|text| text.split(|byte| *byte == 0).next());
         match digits {
             Some(digits) if !digits.is_empty() => parse_f64(digits)
@@ -231,7 +232,7 @@ impl Weight {
     }
 }
 
-/// The elements at a key that are needed, in the stored order, and whether the key holds a set.
+/// Returns the required elements of `key` in stored order, and whether the key holds a set.
 fn elements(
     ctx: &mut Ctx<'_>,
     key: &[u8],
@@ -308,7 +309,7 @@ fn store(ctx: &mut Ctx<'_>, target: &[u8], items: Vec<Option<Element>>) {
     ctx.changed(target, Event::List("sortstore"), items.len());
 }
 
-/// The option by which SORT reads keys that the request does not name.
+/// Returns the option, if any, that makes SORT read other keys by pattern.
 fn pattern_option(args: Args<'_>) -> Option<&'static str> {
     let mut index = 2;
     while index + 1 < args.len() {
@@ -332,8 +333,8 @@ fn pattern_option(args: Args<'_>) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// For unsorted elements, compares the window with the same part of all elements. The differential test covers
-    /// sorted ones.
+    /// For unsorted input, the window must equal the corresponding slice of all elements. The differential
+    /// test covers sorted input.
     #[test]
     fn of_what_is_not_sorted_only_the_window_is_read() {
         let all: Vec<usize> = (0..10).collect();

@@ -1,4 +1,4 @@
-//! The form of the command table.
+//! The types that make up the command table.
 
 use std::ops::Range;
 
@@ -9,14 +9,14 @@ use crate::keyspace::Keyspace;
 use crate::resp::Reply;
 
 bitflags! {
-    /// The properties of a command. Names and meanings are those of `COMMAND INFO`.
+    /// Command flags. Names and meanings follow `COMMAND INFO`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Flags: u32 {
         /// Changes data.
         const WRITE = 1;
         /// Reads data.
         const READONLY = 1 << 1;
-        /// Refused when maxmemory is reached.
+        /// Rejected when maxmemory is reached.
         const DENYOOM = 1 << 2;
         /// For administrators.
         const ADMIN = 1 << 3;
@@ -30,40 +30,40 @@ bitflags! {
         const NO_AUTH = 1 << 7;
         /// The positions of its keys depend on its arguments.
         const MOVABLE_KEYS = 1 << 8;
-        /// Refused inside a transaction.
+        /// Rejected inside a transaction.
         const NO_MULTI = 1 << 9;
         /// Publishes or subscribes; its keys, if any, are channels.
         const PUBSUB = 1 << 10;
-        /// Adds to the replication stream though it changes no data.
+        /// May write to the replication stream without modifying data.
         const MAY_REPLICATE = 1 << 11;
-        /// Allowed to a subscriber that speaks RESP2.
+        /// Allowed in RESP2 subscriber mode.
         const WHILE_SUBSCRIBED = 1 << 12;
         /// Works on a slot that is being imported, as if ASKING had been sent before.
         const ASKING = 1 << 13;
-        /// May make its client wait.
+        /// May block the client.
         const BLOCKING = 1 << 14;
-        /// As quick as commands with [`Flags::FAST`], though Redis does not count it among them.
+        /// As cheap as a [`Flags::FAST`] command, although Redis does not flag it as one.
         const BRIEF = 1 << 15;
-        /// The reply shows what a key holds, so it counts as a hit or a miss, though the command changes data.
+        /// A write whose reply reveals a key's contents, so it counts as a keyspace hit or miss.
         const LOOKUP = 1 << 16;
-        /// Has subcommands. The second word of a request is the name of one.
+        /// Has subcommands, selected by the second word of the request.
         const CONTAINER = 1 << 17;
-        /// The reply shows no data, so it never waits for other nodes. Only commands on the server may have this flag.
-        /// The reply of a command on data always shows data, also when a script or `EXEC` runs it.
+        /// The reply reveals no data, so it never waits for other nodes. Only server commands may have this
+        /// flag. A data command's reply always reveals data, even when run from a script or `EXEC`.
         const PLAIN = 1 << 18;
-        /// The argument in the place of a key only says which slot the command is for.
+        /// The argument in the key position is not a key, and only determines the slot.
         const NOT_KEY = 1 << 24;
-        /// Refused in scripts, as are all commands with [`Flags::ADMIN`] or [`Flags::NO_MULTI`].
+        /// Rejected in scripts, as are all commands with [`Flags::ADMIN`] or [`Flags::NO_MULTI`].
         const NOSCRIPT = 1 << 19;
-        /// A missing key causes no event `keymiss`.
+        /// A missing key does not trigger a `keymiss` event.
         const NO_KEYMISS = 1 << 20;
-        /// The argument after the key names a member. In a pipeline its memory is loaded in advance.
+        /// The argument after the key is a member, which is prefetched when requests are pipelined.
         const MEMBER = 1 << 21;
-        /// As [`Flags::MEMBER`], for the two arguments after the key.
+        /// Like [`Flags::MEMBER`], for the two arguments after the key.
         const TWO_MEMBERS = 1 << 22;
-        /// As [`Flags::MEMBER`], for the last argument.
+        /// Like [`Flags::MEMBER`], for the last argument.
         const LAST_MEMBER = 1 << 23;
-        /// The command also needs that member's place in the order of a sorted set.
+        /// The command also needs the member's position in the sorted set.
         const RANKED = 1 << 25;
     }
 }
@@ -98,17 +98,17 @@ pub enum KeySpec {
     },
     /// The argument at `first`, or, if that is empty, all arguments after `word`.
     Behind {
-        /// Index of the one key.
+        /// Index of the single key.
         first: usize,
-        /// The word before the keys.
+        /// The keyword that precedes the keys.
         word: &'static str,
     },
-    /// The first argument, and the one that follows the last option `STORE` or `STOREDIST`.
+    /// The first argument, and the argument after the last `STORE` or `STOREDIST` option.
     FirstAndStore {
         /// The index of the first option.
         options_at: usize,
     },
-    /// The first half of the arguments after the option `STREAMS`.
+    /// The first half of the arguments after `STREAMS`.
     Streams,
 }
 
@@ -123,7 +123,7 @@ impl KeySpec {
     pub const SECOND: Self = Self::Range { first: 2, last: 2, step: 1 };
     /// Two keys, the first two arguments.
     pub const TWO: Self = Self::Range { first: 1, last: 2, step: 1 };
-    /// The arguments are keys and values in turn.
+    /// Alternating keys and values.
     pub const PAIRS: Self = Self::Range { first: 1, last: -1, step: 2 };
     /// The first argument is the number of keys that follow it.
     pub const NUMBERED: Self = Self::Numbered { count_at: 1, also: None };
@@ -134,7 +134,7 @@ impl KeySpec {
         self.indices(args).collect()
     }
 
-    /// The indices of the arguments that are keys. For invalid arguments there are none; the command itself reports the
+    /// The indices of the key arguments. Empty if the arguments are invalid; the command itself reports the
     /// error.
     #[inline]
     pub fn indices(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
@@ -142,7 +142,7 @@ impl KeySpec {
         single.into_iter().chain(others.step_by(step.max(1)))
     }
 
-    /// The index of a key that stands apart, the range of the other keys, and the distance between those.
+    /// Returns the index of a standalone key, if any, and the range and stride of the other keys.
     fn find(&self, args: Args<'_>) -> Option<(Option<usize>, Range<usize>, usize)> {
         Some(match *self {
             Self::None => return None,
@@ -159,7 +159,7 @@ impl KeySpec {
             Self::Behind { first, word } => {
                 let mut index = first + 1;
                 while index < args.len() && !args.is(index, word) {
-                    // A password may be the same word.
+                    // Skip credentials, since a password could equal the keyword.
                     let values =
                         if args.is(index, "AUTH2") { 2 } else { usize::from(args.is(index, "AUTH")) };
                     index += 1 + values;
@@ -188,7 +188,8 @@ impl KeySpec {
         })
     }
 
-    /// The indices after a count, which is the number of keys, each `step` arguments wide. `None` if there are fewer.
+    /// The index range covered by the key count at `count_at`, with `step` arguments per key. Returns `None`
+    /// if there are too few arguments.
     fn counted(args: Args<'_>, count_at: usize, step: usize) -> Option<Range<usize>> {
         let count = usize::try_from(args.integer(count_at).ok()?).ok()?;
         let first = count_at + 1;
@@ -203,9 +204,9 @@ pub enum Group {
     Generic,
     /// Strings.
     String,
-    /// Strings as bits.
+    /// Bitmaps.
     Bitmap,
-    /// HyperLogLogs, which estimate the number of different elements.
+    /// HyperLogLogs.
     HyperLogLog,
     /// Hashes.
     Hash,
@@ -215,7 +216,7 @@ pub enum Group {
     Set,
     /// Sorted sets.
     SortedSet,
-    /// Places.
+    /// Geospatial indexes.
     Geo,
     /// Streams.
     Stream,
@@ -235,9 +236,9 @@ pub enum Group {
     Scripting,
 }
 
-/// What a data command works with.
+/// The execution context of a data command.
 pub struct Ctx<'a> {
-    /// The data.
+    /// The keyspace.
     pub keyspace: &'a mut Keyspace,
     /// The selected database.
     pub db: usize,
@@ -245,7 +246,7 @@ pub struct Ctx<'a> {
     pub now: u64,
     /// The writer for the reply.
     pub reply: Reply<'a>,
-    /// What the command did.
+    /// Records the command's effects.
     pub effects: &'a mut Effects,
     /// The source of random numbers.
     pub random: &'a mut fastrand::Rng,
@@ -256,14 +257,14 @@ pub struct Ctx<'a> {
 /// The directives that data commands depend on.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// `proto-max-bulk-len`: the longest string value, in bytes.
+    /// `proto-max-bulk-len`: the maximum string length in bytes.
     pub max_bulk: usize,
-    /// Whether the command may use only one slot. This is so for clients in a cluster of several shards.
+    /// Whether the command is restricted to a single slot. True for clients of a multi-shard cluster.
     pub cluster_enabled: bool,
     /// How many databases clients can use.
     pub databases: usize,
-    /// Whether the command comes from the master or from a file. Limits for clients are then ignored, because they were
-    /// checked when the command was accepted.
+    /// Whether the command comes from the master or from a file. If so, client limits are skipped, because
+    /// they were checked when the command was first accepted.
     pub obeys: bool,
     /// Whether the command is part of a script or a transaction.
     pub is_part: bool,
@@ -277,74 +278,75 @@ impl Settings {
     }
 }
 
-/// A function that runs a command on data.
+/// The handler of a data command.
 pub type DataHandler = fn(&mut Ctx<'_>, Args<'_>) -> CommandResult;
 
-/// A row of the command table. `H` is the type of its handler.
+/// A command table entry. `H` is the handler type.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec<H: 'static> {
     /// The name in lower case.
     pub name: &'static str,
-    /// The full name. For a subcommand it includes the subcommand's own word: `config|get`.
+    /// The full name, including the subcommand if any: `config|get`.
     pub full_name: &'static str,
-    /// The number of arguments, including the name. If it is negative, at least that many.
+    /// The number of arguments, including the name. A negative value -N means at least N.
     pub arity: i32,
-    /// The properties of the command.
+    /// The command flags.
     pub flags: Flags,
     /// Which arguments are keys.
     pub keys: KeySpec,
-    /// The group of the command.
+    /// The command group.
     pub group: Group,
-    /// The first version of Redis that has the command.
+    /// The Redis version that introduced the command.
     pub since: &'static str,
-    /// One line about what the command does.
+    /// A one-line description.
     pub summary: &'static str,
-    /// The subcommands that are described.
+    /// The subcommands that have table entries.
     pub subcommands: &'static [Self],
     /// The function that runs the command.
     pub handler: H,
 }
 
 impl<H: Copy + 'static> CommandSpec<H> {
-    /// This command with another handler, and without its subcommands.
+    /// Returns a copy with a different handler and no subcommands.
     #[must_use]
     pub fn run_by<T: Copy>(&self, handler: T) -> CommandSpec<T> {
         let Self { name, full_name, arity, flags, keys, group, since, summary, .. } = *self;
         CommandSpec { name, full_name, arity, flags, keys, group, since, summary, subcommands: &[], handler }
     }
 
-    /// The subcommand with this name, if it is described. Case does not matter.
+    /// Looks up a subcommand by name, ignoring case.
     #[must_use]
     pub fn subcommand(&self, word: &[u8]) -> Option<&'static Self> {
         let own = |it: &&Self| it.full_name.as_bytes().get(self.name.len() + 1..);
         self.subcommands.iter().find(|it| own(it).is_some_and(|own| own.eq_ignore_ascii_case(word)))
     }
 
-    /// Whether the command runs a script or a function. The commands within that are checked separately.
+    /// Whether the command runs a script or a function. The commands that the script calls are checked
+    /// separately.
     #[must_use]
     pub fn runs_script(&self) -> bool {
         self.group == Group::Scripting && self.keys != KeySpec::None
     }
 
-    /// Whether the command does nothing without a subcommand.
+    /// Whether a subcommand is required.
     #[must_use]
     pub fn needs_subcommand(&self) -> bool {
         self.flags.contains(Flags::CONTAINER) && self.arity < -1
     }
 
-    /// Whether the command names keys, as opposed to channels or cursors that only have a slot.
+    /// Whether the command takes real keys, as opposed to channels or cursors that only determine a slot.
     #[must_use]
     pub fn has_keys(&self) -> bool {
         self.keys != KeySpec::None && !self.flags.intersects(Flags::PUBSUB.union(Flags::NOT_KEY))
     }
 
-    /// This command with other keys.
+    /// Returns a copy with a different key specification.
     #[must_use]
     pub const fn with_keys(self, keys: KeySpec) -> Self {
         Self { keys, ..self }
     }
 
-    /// Refuses a wrong number of arguments. A command on streams also refuses a subcommand that it does not have.
+    /// Checks the number of arguments. For stream commands, also rejects unknown subcommands.
     ///
     /// # Errors
     /// `ERR wrong number of arguments`, `ERR unknown subcommand`

@@ -1,66 +1,68 @@
-//! What a write does at an active-active site.
+//! How writes are replicated between active-active sites.
 
 use crate::command::Args;
 
-/// How the effect of a command reaches other sites. Each row with `WRITE` has one.
+/// How a command's effect is replicated to other sites. Required for every `WRITE` command.
 #[derive(Clone, Copy, Debug)]
 pub enum Merge {
-    /// Its keys are replaced by what they hold afterwards, or removed.
+    /// Replicates the new value of each key, or its deletion.
     Whole,
-    /// As `Whole`, unless a condition fails. With only its key it has none.
+    /// Like `Whole`, unless the command's condition fails. A request with only a key is unconditional.
     Conditional,
-    /// As `Whole`, for one key that is left as it is, or is a string or missing afterwards.
+    /// Like `Whole`, for a single key that ends up unchanged, a string, or deleted.
     Set,
-    /// As `Whole`, and the value is in a payload.
+    /// Like `Whole`, with the value given as a serialized payload.
     Payload,
-    /// As `Whole`, for a string that is changed in place. The command travels instead of a long string.
+    /// Like `Whole`, for a string modified in place. For long strings, the command is sent instead of the
+    /// value.
     Edit,
-    /// It adds to a string.
+    /// Increments a numeric string.
     Counter,
-    /// It changes the time to live.
+    /// Changes the TTL.
     Expiry,
-    /// It changes the fields or members that the function finds in the request.
+    /// Modifies the fields or members that the function locates in the request.
     Elements(fn(Args<'_>) -> Named),
-    /// It removes members that it chooses, and notes them by `Ctx::note_taken`.
+    /// Removes members of the command's own choosing, and records them with `Ctx::note_taken`.
     Taken,
-    /// Only the primary site runs it. The command travels.
+    /// Runs only at the primary site. The command itself is replicated.
     Primary,
-    /// Only the primary site runs it, if it stores a result. The result travels.
+    /// Runs only at the primary site if it stores a result. The result is replicated.
     PrimaryResult,
-    /// No site runs it, for this reason.
+    /// Rejected at every site, with the given reason.
     Never(&'static str),
 }
 
-/// The fields or members that a request names.
+/// The positions of the fields or members in a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Named {
-    /// The index of the first one.
+    /// Index of the first element.
     pub first: usize,
-    /// The distance between them.
+    /// Stride between elements.
     pub step: usize,
-    /// What happens to them.
+    /// How the elements are modified.
     pub how: How,
 }
 
-/// What a command does to the elements that it names.
+/// How a command modifies the specified elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// Each is written or removed. That is a write even if the value stays.
+    /// Each element is written or removed. This counts as a write even if the value is unchanged.
     Always,
-    /// Each may be left as it is.
+    /// An element may be left unchanged.
     IfChanged,
-    /// The argument with this index is added to it.
+    /// The element is incremented by the argument at this index.
     Add(usize),
 }
 
 impl Named {
-    /// The arguments from `first` on, at this distance.
+    /// Every `step`-th argument, starting at `first`.
     #[must_use]
     pub const fn from(first: usize, step: usize, how: How) -> Self {
         Self { first, step, how }
     }
 
-    /// The members of a command with the options of `ZADD`. Each follows `numbers` numbers.
+    /// Locates the members of a command with `ZADD`-style options. Each member is preceded by `numbers`
+    /// numeric arguments.
     #[must_use]
     pub fn scored(args: Args<'_>, numbers: usize) -> Self {
         let is_any = |index: usize, words: &[&str]| words.iter().any(|word| args.is(index, word));
@@ -76,8 +78,8 @@ impl Named {
     }
 }
 
-/// Why the commands that let fields expire are refused.
-pub const FIELD_EXPIRY: &str = "fields of hashes cannot expire there";
+/// The reason given for rejecting hash field TTL commands.
+pub const FIELD_EXPIRY: &str = "hash field TTLs are not supported";
 
-/// Why the commands that empty or swap databases and slots are refused.
-pub const NO_KEYS: &str = "delete keys by their names";
+/// The reason given for rejecting commands that flush or swap databases or slots.
+pub const NO_KEYS: &str = "delete keys by name instead";

@@ -1,35 +1,36 @@
-//! What a command does with its keys, and what a user needs to run it.
+//! How a command accesses its keys, and which ACL permissions it requires.
 
 use bitflags::bitflags;
 
 use crate::command::{Args, CommandSpec, Flags, Group};
 
-/// What a command does with a key.
+/// How a command accesses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// What the command needs of the key.
+    /// Which part of the key the command needs.
     pub need: Need,
-    /// What `COMMAND` shows, and ACLs go by.
+    /// The flags reported by `COMMAND` and used for ACL checks.
     pub flags: KeyFlags,
 }
 
-/// What a command needs of a key that exists.
+/// Which part of an existing key a command needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// It reads the value, or changes a part of it.
+    /// Reads or partially modifies the value.
     Value,
-    /// It changes a part of the value, though the right to read is enough: `XREADGROUP` moves its group on.
+    /// Modifies the value but requires only read permission. For example, `XREADGROUP` advances its consumer
+    /// group.
     ChangeByRead,
-    /// It replaces or removes the value without reading it.
+    /// Replaces or deletes the value without reading it.
     Overwrite,
-    /// It needs only the key's existence, type, expiry or use.
+    /// Needs only the key's existence, type, TTL or access statistics.
     Metadata,
-    /// The argument is no key. It only says which slot the command is for.
+    /// The argument is not a key, and only determines the slot.
     Slot,
 }
 
 bitflags! {
-    /// The flags of key specifications, with the names and in the order of `COMMAND INFO`.
+    /// Key specification flags, named and ordered as in `COMMAND INFO`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct KeyFlags: u16 {
         /// The key is only read.
@@ -40,7 +41,8 @@ bitflags! {
         const OW = 1 << 2;
         /// The key is removed.
         const RM = 1 << 3;
-        /// Data of the key is returned or copied. A length, or whether something exists, is no data. Needs `%R~`.
+        /// The key's data is returned or copied. Lengths and existence checks do not count as data. Needs
+        /// `%R~`.
         const ACCESS = 1 << 4;
         /// Data is replaced. Needs `%W~`.
         const UPDATE = 1 << 5;
@@ -48,7 +50,7 @@ bitflags! {
         const INSERT = 1 << 6;
         /// Data is removed. Needs `%W~`.
         const DELETE = 1 << 7;
-        /// The argument is no key.
+        /// The argument is not a key.
         const NOT_KEY = 1 << 8;
         /// The specification may miss keys.
         const INCOMPLETE = 1 << 9;
@@ -62,13 +64,13 @@ bitflags! {
 impl Access {
     pub(super) const NONE: Self = Self { need: Need::Slot, flags: KeyFlags::empty() };
 
-    /// Whether the user needs the right to read the key.
+    /// Whether the user needs read permission on the key.
     #[must_use]
     pub const fn reads(self) -> bool {
         self.flags.contains(KeyFlags::ACCESS)
     }
 
-    /// Whether the user needs the right to write the key.
+    /// Whether the user needs write permission on the key.
     #[must_use]
     pub const fn writes(self) -> bool {
         self.flags.intersects(KeyFlags::UPDATE.union(KeyFlags::INSERT).union(KeyFlags::DELETE))
@@ -84,17 +86,17 @@ impl Access {
         const REPLACED: KeyFlags = KeyFlags::OW.union(KeyFlags::RM);
         let kind = self.flags.intersection(REPLACED.union(KeyFlags::RO).union(KeyFlags::RW));
         let kinds = if matches!(self.need, Need::Slot) { 0 } else { 1 };
-        assert!(kind.bits().count_ones() == kinds, "a key is one of RO, RW, OW and RM");
+        assert!(kind.bits().count_ones() == kinds, "a key needs exactly one of RO, RW, OW and RM");
         assert!(!kind.intersects(REPLACED) || self.writes(), "OW and RM need UPDATE, INSERT or DELETE");
         assert!(
             !kind.contains(KeyFlags::RW) || self.writes() || self.reads(),
-            "RW needs to say what it does"
+            "RW needs ACCESS, UPDATE, INSERT or DELETE"
         );
-        assert!(!kind.contains(KeyFlags::RO) || !self.writes(), "RO does not write");
+        assert!(!kind.contains(KeyFlags::RO) || !self.writes(), "RO excludes UPDATE, INSERT and DELETE");
     }
 }
 
-/// What a user needs rights to, besides the command and its keys.
+/// What a user needs permission for, in addition to the command and its keys.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
     /// Nothing else.
@@ -103,13 +105,14 @@ pub enum Scope {
     Channel,
     /// The channels in all arguments.
     Channels,
-    /// The patterns of channels in all arguments.
+    /// The channel patterns in all arguments.
     ChannelPatterns,
     /// The databases whose numbers are at these indices.
     Databases(fn(Args<'_>) -> Vec<usize>),
     /// All databases.
     AllDatabases,
-    /// Reading all keys, if the function finds an option that reads keys by a pattern. It returns that option.
+    /// Read access to all keys, if the request has an option that reads keys by pattern. The function returns
+    /// that option.
     KeyPatterns(fn(Args<'_>) -> Option<&'static str>),
 }
 
@@ -143,11 +146,11 @@ bitflags! {
 }
 
 impl Categories {
-    /// These categories of a command's row, and those that follow from its flags.
+    /// Adds the categories implied by the command's flags.
     #[must_use]
     pub fn with_implied<H: Copy>(mut self, spec: &CommandSpec<H>) -> Self {
         if spec.needs_subcommand() {
-            return Self::SLOW; // its subcommands say what they are
+            return Self::SLOW; // each subcommand has its own categories
         }
         let has = |flag: Flags| spec.flags.contains(flag);
         for (is_in, categories) in [
@@ -166,7 +169,7 @@ impl Categories {
         self
     }
 
-    /// The category with this name. Case does not matter.
+    /// Looks up a category by name, ignoring case.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::from_name(&name.to_ascii_uppercase())

@@ -1,5 +1,4 @@
-//! Commands on pending entries, which were delivered but not acknowledged: acknowledge them, show them, and give them
-//! to another consumer.
+//! Commands that acknowledge, list and claim pending (delivered but unacknowledged) stream entries.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +10,10 @@ use crate::keyspace::{At, Keyspace};
 
 /// How many entries XAUTOCLAIM checks for each one that it may claim.
 const ATTEMPTS: usize = 10;
-/// The highest count of XAUTOCLAIM, as in Redis.
+/// Maximum COUNT for XAUTOCLAIM, as in Redis.
 const CLAIMS_MAX: i64 = i64::MAX / 16;
 
-/// The consumer that takes entries.
+/// The consumer that receives or claims entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Taker<'a> {
     pub key: &'a [u8],
@@ -23,7 +22,8 @@ pub(super) struct Taker<'a> {
 }
 
 impl Taker<'_> {
-    /// Records that the consumer asked for entries, and whether it got any. A new consumer is replicated.
+    /// Records that the consumer requested entries, and whether it received any. Replicates the creation of a
+    /// new consumer.
     pub fn see(&self, ctx: &mut Ctx<'_>, got: bool) -> CommandResult {
         let now = ctx.now;
         if self.change(ctx, |group| group.see(self.consumer, now, got))? == Some(true) {
@@ -33,7 +33,8 @@ impl Taker<'_> {
         Ok(())
     }
 
-    /// Changes the group. Clients that read or watch the stream are not told, because its entries stay the same.
+    /// Modifies the group without notifying clients that read or watch the stream, because the entries do not
+    /// change.
     pub fn change<R>(
         &self,
         ctx: &mut Ctx<'_>,
@@ -44,7 +45,7 @@ impl Taker<'_> {
         Ok(ctx.keyspace.tend(at, self.key, change)?.flatten())
     }
 
-    /// Gives entries to the consumer, each with its number of deliveries, and replicates that.
+    /// Assigns entries to the consumer with the given delivery counts, and replicates the assignment.
     pub fn take(&self, ctx: &mut Ctx<'_>, delivered_at: u64, entries: &[(StreamId, u64)]) -> CommandResult {
         self.change(ctx, |group| {
             for (id, deliveries) in entries {
@@ -66,7 +67,7 @@ impl Taker<'_> {
         Ok(())
     }
 
-    /// Removes entries from the pending ones, because the stream no longer contains them.
+    /// Removes deleted stream entries from the pending entries list.
     fn forget(&self, ctx: &mut Ctx<'_>, gone: &[StreamId]) -> CommandResult {
         if gone.is_empty() {
             return Ok(());
@@ -97,7 +98,7 @@ impl Taker<'_> {
         ]);
     }
 
-    /// Replies with the entries that the consumer has taken.
+    /// Replies with the claimed entries.
     fn reply(&self, ctx: &mut Ctx<'_>, taken: &[(StreamId, u64)], just_ids: bool) -> CommandResult {
         ctx.reply.array(taken.len());
         if just_ids {
@@ -111,7 +112,7 @@ impl Taker<'_> {
     }
 }
 
-/// The group that the first two arguments name.
+/// Looks up the group identified by the first two arguments.
 fn existing_group<'k>(keyspace: &'k mut Keyspace, at: At, args: Args<'_>) -> Result<&'k Group, CommandError> {
     let found = stream_and_group(keyspace, at, args.at(1), args.at(2))?;
     found.map(|(_, group)| group).ok_or_else(|| no_group(args.at(1), args.at(2), ""))
@@ -241,14 +242,15 @@ impl Options {
         Ok(options)
     }
 
-    /// The time at which the entries count as delivered. Only that of a master may be in the future, since its clock may be ahead.
+    /// The delivery time to record. Only a master may supply a future time, since its clock may be ahead.
     fn time(&self, now: u64, obeys: bool) -> u64 {
         let given = self.delivered_at.and_then(|time| u64::try_from(time).ok());
         given.filter(|time| obeys || *time <= now).unwrap_or(now)
     }
 }
 
-/// Reads entries of a stream in parts before its group changes, because that is not taken back.
+/// Loads the entries of a chunked stream before modifying the group, because the change could not be rolled
+/// back after a failed read.
 fn read_parts(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult {
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
@@ -313,7 +315,8 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     taker.reply(ctx, &taken, options.just_ids)
 }
 
-/// Gives the claimed entries to the consumer. Those in `gone` are no longer in the stream, so the group forgets them.
+/// Assigns the claimed entries to the consumer, and drops the deleted entries in `gone` from the pending
+/// entries list.
 fn finish(
     ctx: &mut Ctx<'_>,
     taker: Taker<'_>,

@@ -1,4 +1,4 @@
-//! Adding, showing and deleting entries.
+//! Commands that add, read and delete stream entries.
 
 use super::references::{Done, Policy};
 use super::{end, id, ids, invalid_id, reply_entries, reply_id, start, unsigned};
@@ -6,11 +6,11 @@ use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
 use crate::keyspace::value::stream::{Marks, StreamId, Trim};
 use crate::keyspace::value::{Limits, Stream};
 
-/// The most bytes that the fields and values of one entry may have.
+/// Maximum total size in bytes of an entry's fields and values.
 const ENTRY_MAX: usize = 1 << 30;
 
-/// The number of entries that an approximate trim removes at a time. The first number applies if blocks have no limit;
-/// the second is the maximum in any case.
+/// Default limits on the entries removed by one approximate trim: the limit used if block size is unlimited,
+/// and the overall cap.
 const TRIMMED: (usize, usize) = (10_000, 1_000_000);
 
 /// How to choose the ID of a new entry.
@@ -18,7 +18,7 @@ const TRIMMED: (usize, usize) = (10_000, 1_000_000);
 enum NewId {
     /// From the clock.
     Auto,
-    /// With this time, and the next free number.
+    /// The given timestamp, with the next available sequence number.
     Numbered(u64),
     /// Exactly this ID.
     Given(StreamId),
@@ -52,7 +52,7 @@ struct Trimming {
     trim: Trim,
     /// Only whole blocks are removed.
     roughly: bool,
-    /// The most entries to remove at a time; 0 means no limit.
+    /// Maximum number of entries to remove per call; 0 means no limit.
     most: usize,
 }
 
@@ -68,9 +68,10 @@ impl Trimming {
 struct Options {
     trimming: Option<Trimming>,
     must_exist: bool,
-    /// What trimming does to entries that groups refer to. Older servers do not know the words, so they are not replicated.
+    /// How trimming treats entries that consumer groups reference. These keywords are not replicated, because
+    /// older servers do not support them.
     policy: Option<Policy>,
-    /// The index of the argument that is the ID, and what it means.
+    /// The index and parsed value of the ID argument.
     id: Option<(usize, NewId)>,
 }
 
@@ -197,8 +198,8 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     reply_id(&mut ctx.reply, id);
     let roughly = options.policy.is_some() || options.trimming.is_some_and(|trimming| trimming.roughly);
     if roughly || !matches!(new_id, NewId::Given(_)) {
-        // Replicas and the file get the exact length after an approximate trim. They then have the same entries,
-        // because the oldest are removed first.
+        // Propagate an approximate trim as an exact length. Trimming removes the oldest entries first, so
+        // replicas and the AOF end up with the same entries.
         let (text, mut digits) = (id.text(), itoa::Buffer::new());
         let exactly: &[&[u8]] = &[b"MAXLEN", b"=", digits.format(len).as_bytes()];
         let trimming = match roughly {
