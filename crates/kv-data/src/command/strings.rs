@@ -1,4 +1,4 @@
-//! Commands on strings: reading, setting, and changing parts.
+//! String commands: reads, writes and partial updates.
 
 use super::comparison::Comparison;
 use super::data::{clamp_range, invalid_expire};
@@ -38,7 +38,7 @@ crate::commands! { DataHandler, String;
         summary: "Returns the string value of a key after deleting the key.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
     "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
-        summary: "Deletes a key if its string value is the given one.", usage: "key value", since: "8.4.0",
+        summary: "Deletes a key if its string value equals the given value.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
         merge: Expiry,
@@ -46,7 +46,7 @@ crate::commands! { DataHandler, String;
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
     "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
-        summary: "Deletes a key, or only if it has or has not a given value.",
+        summary: "Deletes a key, optionally depending on its value.",
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
         complexity: "O(N) for N bytes of the key or the string.";
     "mget" -2 [READONLY FAST] => mget, keys: ALL [Value(RO ACCESS)], acl: [STRING], proxy: Split(Values),
@@ -82,13 +82,13 @@ crate::commands! { DataHandler, String;
         complexity: "O(N) for N bytes added; a string that is moved or being saved is copied first.";
 }
 
-/// What SET and GETEX do to the time to live.
+/// How SET and GETEX change the TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ttl {
     Unchanged,
     Keep,
     Persist,
-    /// Sets it by EX, PX, EXAT or PXAT. This is the index of the option; the number follows it.
+    /// Sets the TTL with EX, PX, EXAT or PXAT. Holds the index of the option, which is followed by its value.
     Until(usize),
 }
 
@@ -128,8 +128,7 @@ fn strlen(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The time that the number at `index` gives, in Unix milliseconds. The number counts seconds or milliseconds from
-/// `base`.
+/// Converts the argument at `index`, in seconds or milliseconds since `base`, to Unix milliseconds.
 fn moment(args: Args<'_>, index: usize, seconds: bool, base: u64) -> Result<u64, CommandError> {
     let number = args.integer(index)?;
     let scale = if seconds { 1000 } else { 1 };
@@ -158,7 +157,7 @@ struct SetOptions<'a> {
 }
 
 impl<'a> SetOptions<'a> {
-    /// Reads the options from `index` on.
+    /// Parses the options starting at `index`.
     fn parse(args: Args<'a>, mut index: usize) -> Result<Self, CommandError> {
         let mut options = Self { nx: false, xx: false, comparison: None, get: false, ttl: Ttl::Unchanged };
         while index < args.len() {
@@ -195,8 +194,8 @@ impl<'a> SetOptions<'a> {
     }
 }
 
-/// The option at `index`, if it sets a time, has a number, and agrees with the option before. The same option may be
-/// repeated, but two different ones exclude each other.
+/// Parses the expiry option at `index`, if it has a value and is compatible with `before`. An option may be
+/// repeated, but different expiry options are mutually exclusive.
 fn until(args: Args<'_>, index: usize, before: Ttl) -> Option<Ttl> {
     let agrees = match before {
         Ttl::Unchanged => true,
@@ -211,7 +210,8 @@ pub(crate) fn set_compares(args: Args<'_>) -> bool {
     (3..args.len()).any(|index| Comparison::at(args, index).is_some())
 }
 
-/// Without GET, SET needs no right to read. Without a comparison it does not need the old value either.
+/// Without GET, SET does not need read permission. Without a comparison, it does not need the old value
+/// either.
 fn access_of_set(args: Args<'_>) -> Option<Access> {
     let mut options = 3..args.len();
     let need = if set_compares(args) { Need::Value } else { Need::Overwrite };
@@ -309,7 +309,7 @@ fn getdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Deletes a key if it has this value. Clients release a lock this way.
+/// Deletes a key if it has the given value. Typically used to release a lock.
 fn delifeq(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
     let equal = ctx.keyspace.read_str(at, args.at(1))? == Some(args.at(2));

@@ -1,4 +1,5 @@
-//! Unions, intersections and differences of sorted sets. Plain sets can take part; their members have the score 1.
+//! Unions, intersections and differences of sorted sets. Plain sets are accepted as input, with a score of 1
+//! for each member.
 
 use hashbrown::HashMap;
 
@@ -60,7 +61,7 @@ enum Operation {
 }
 
 impl Operation {
-    /// The event of the key that the result is stored at.
+    /// The keyspace event for the destination key.
     fn event(self) -> &'static str {
         match self {
             Self::Union => "zunionstore",
@@ -87,7 +88,7 @@ impl Aggregate {
     }
 }
 
-/// A score. NaN counts as 0; it is the sum of both infinities, for example.
+/// Replaces a NaN score, such as the sum of +inf and -inf, with 0.
 fn number(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -248,7 +249,8 @@ fn difference(inputs: &[Input<'_>], meter: &mut Meter) -> Scores {
     scores
 }
 
-/// Runs any command of this module. `args` holds the number of keys at index 1, or at index 2 if the result is stored.
+/// Shared implementation of all commands in this module. The key count is at index 1, or at index 2 if the
+/// result is stored.
 fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Purpose) -> CommandResult {
     let count_at = if purpose == Purpose::Store { 2 } else { 1 };
     let count = usize::try_from(args.integer(count_at)?).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! XGROUP: creates, changes and removes groups of consumers.
+//! XGROUP: creates, modifies and deletes consumer groups.
 
 use super::claims::Taker;
 use super::{bound, id};
@@ -48,7 +48,7 @@ impl Options {
     }
 }
 
-/// The stream, which must exist, and the group that the command names.
+/// Looks up the stream, which must exist, and the requested group.
 fn existing<'k>(
     ctx: &'k mut Ctx<'_>,
     args: Args<'_>,
@@ -60,7 +60,7 @@ fn existing<'k>(
     Ok((stream, stream.group(args.at(3))))
 }
 
-/// The last ID of the stream. The group must exist, too.
+/// Returns the stream's last ID. Fails unless both the stream and the group exist.
 fn require(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<StreamId, CommandError> {
     let (stream, group) = existing(ctx, args)?;
     let last = stream.marks().last;
@@ -80,13 +80,13 @@ fn create(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         false => Some(existing(ctx, args)?.0),
     };
     if args.len() > 8 {
-        return Err(help::malformed("XGROUP", args.at(1))); // an option that is there twice
+        return Err(help::malformed("XGROUP", args.at(1))); // duplicate option
     }
     let (exists, last) = (stream.is_some(), stream.map_or(StreamId::MIN, |stream| stream.marks().last));
     let last = if args.at(4) == b"$" { last } else { id(args.at(4), 0)? };
     let group = Group::new(last, options.read);
     let added = match exists {
-        // A new group is no change for clients that read or watch the stream.
+        // Creating a group does not notify clients that read or watch the stream.
         true => ctx.keyspace.tend(at, key, |stream: &mut Stream| stream.add_group(name, group))?,
         false => Some(ctx.keyspace.upsert(at, key, |stream: &mut Stream| stream.add_group(name, group))?),
     };
@@ -117,7 +117,7 @@ fn destroy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if is_there {
         let at = ctx.at();
         ctx.keyspace.tend(at, args.at(2), |stream: &mut Stream| stream.remove_group(args.at(3)))?;
-        // Clients that wait for entries of the group are told.
+        // Wake clients that are blocked on this group.
         ctx.keyspace.call_waiting(at.db, args.at(2));
         ctx.changed(args.at(2), Event::Stream("xgroup-destroy"), 1);
     }

@@ -22,7 +22,7 @@ crate::commands! { DataHandler, Stream;
         since: "5.0.0", complexity: "O(log N) for a stream of N entries, and the time to trim it.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
-            "7.0.0" "An id can leave its sequence number to the server: ms-*."];
+            "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
     "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Deletes messages from the beginning of a stream.",
         usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
@@ -31,28 +31,28 @@ crate::commands! { DataHandler, Stream;
     "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Returns the number of messages after removing them from a stream.", usage: "key id...",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
-        summary: "Deletes entries of a stream, with regard to the groups that refer to them.",
+        summary: "Deletes stream entries, with a policy for entries that consumer groups still reference.",
         usage: "key [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xackdel" -6 [WRITE FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
         summary: "Acknowledges entries of a stream for a group, and deletes them.",
         usage: "key group [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, false),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
         summary: "Returns the messages from a stream within a range of IDs.", usage: "key start end [COUNT count]",
         since: "5.0.0", complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
-        history: ["6.2.0" "The bounds can be left out of the range."];
+        history: ["6.2.0" "Accepts exclusive bounds."];
     "xrevrange" -4 [READONLY] => |ctx, args| entries::range(ctx, args, true),
         keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
         summary: "Returns the messages from a stream within a range of IDs in reverse order.",
         usage: "key end start [COUNT count]", since: "5.0.0",
         complexity: "O(log N + M) for a stream of N entries, with M in the reply.",
-        history: ["6.2.0" "The bounds can be left out of the range."];
+        history: ["6.2.0" "Accepts exclusive bounds."];
     "xlen" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Stream::len), keys: FIRST [Value(RO)], acl: [STREAM], proxy: Forward,
         summary: "Returns the number of messages in a stream.", usage: "key", since: "5.0.0", complexity: "O(1)";
     "xsetid" -3 [WRITE DENYOOM FAST] => entries::xsetid, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
@@ -71,7 +71,7 @@ crate::commands! { DataHandler, Stream;
         summary: "Returns new or historical messages from a stream for a consumer in a group. Blocks until a message is available otherwise.",
         usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key... id...",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xgroup" -2 [WRITE DENYOOM] => groups::xgroup, keys: SECOND, acl: [], proxy: Forward, merge: Primary,
         summary: "A container for consumer groups commands.", usage: "", since: "5.0.0",
         complexity: "Depends on the subcommand.",
@@ -94,7 +94,7 @@ crate::commands! { DataHandler, Stream;
             "xgroup|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "xgroup|setid" -5 [WRITE], keys: SECOND [Value(RW UPDATE)], acl: [STREAM], proxy: Forward, merge: Primary,
-                summary: "Sets up to where a group has read.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
+                summary: "Sets a consumer group's read position.", usage: "key group <id | $> [ENTRIESREAD entries-read]",
                 since: "5.0.0", complexity: "O(log N) for N entries, groups or consumers.",
                 history: ["7.0.0" "New option: ENTRIESREAD."];
         };
@@ -123,44 +123,44 @@ crate::commands! { DataHandler, Stream;
         merge: Primary,
         summary: "Returns the number of messages that were successfully acknowledged by the consumer group member of a stream.",
         usage: "key group id...", since: "5.0.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.";
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.";
     "xpending" -3 [READONLY] => claims::xpending, keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,
         summary: "Returns the information and entries from a stream consumer group's pending entries list.",
         usage: "key group [[IDLE min-idle-time] start end count [consumer]]", since: "5.0.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output",
-        history: ["6.2.0" "New option: IDLE.", "6.2.0" "The bounds can be left out of the range."];
+        history: ["6.2.0" "New option: IDLE.", "6.2.0" "Accepts exclusive bounds."];
     "xclaim" -6 [WRITE FAST LOOKUP] => claims::xclaim, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
         summary: "Changes, or acquires, ownership of a message in a consumer group, as if the message was delivered a consumer group member.",
         usage: "key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
         since: "5.0.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output";
     "xautoclaim" -6 [WRITE FAST LOOKUP] => claims::xautoclaim, keys: FIRST [Value(RW DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
         summary: "Changes, or acquires, ownership of messages in a consumer group, as if the messages were delivered to as consumer group member.",
         usage: "key group consumer min-idle-time start [COUNT count] [JUSTID]", since: "6.2.0",
-        complexity: "O(M log N) for M entries named or looked at, of N in the stream or pending in the group.",
+        complexity: "O(M log N) for M entries processed, and N entries in the stream or pending in the group.",
         tips: "nondeterministic_output",
-        history: ["7.0.0" "The reply also names pending entries that were deleted."];
+        history: ["7.0.0" "The reply also lists pending entries that were deleted."];
 }
 
-/// The longest argument that can be an ID.
+/// Maximum length of an ID argument.
 const ID_MAX: usize = 127;
 
 fn invalid_id() -> CommandError {
     CommandError::text("ERR Invalid stream ID specified as stream command argument")
 }
 
-/// Reads a number without a sign. Leading zeros are allowed.
+/// Parses an unsigned integer. Leading zeros are allowed.
 fn unsigned(text: &[u8]) -> Option<u64> {
     let digits =
         std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()))?;
     digits.parse().ok()
 }
 
-/// Reads an ID. If the part after the dash is missing, `missing` takes its place.
+/// Parses an ID. The sequence number defaults to `missing`.
 fn id(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
     let parse = || {
         let mut parts = text
@@ -173,12 +173,12 @@ fn id(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
     parse().ok_or_else(invalid_id)
 }
 
-/// Reads several IDs.
+/// Parses a list of IDs.
 fn ids(texts: &[&[u8]]) -> Result<Vec<StreamId>, CommandError> {
     texts.iter().map(|text| id(text, 0)).collect()
 }
 
-/// Reads an ID, or `-` and `+` for the lowest and the highest one.
+/// Parses an ID, accepting `-` and `+` for the minimum and maximum.
 fn bound(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
     match text {
         b"-" => Ok(StreamId::MIN),
@@ -187,7 +187,7 @@ fn bound(text: &[u8], missing: u64) -> Result<StreamId, CommandError> {
     }
 }
 
-/// Reads the lower end of a range of IDs. An ID after `(` is not included.
+/// Parses the lower bound of an ID range. A `(` prefix makes it exclusive.
 pub(super) fn start(text: &[u8]) -> Result<StreamId, CommandError> {
     match text {
         [b'(', rest @ ..] if !rest.is_empty() => {
@@ -197,7 +197,7 @@ pub(super) fn start(text: &[u8]) -> Result<StreamId, CommandError> {
     }
 }
 
-/// Reads the upper end of a range of IDs. An ID after `(` is not included.
+/// Parses the upper bound of an ID range. A `(` prefix makes it exclusive.
 pub(super) fn end(text: &[u8]) -> Result<StreamId, CommandError> {
     match text {
         [b'(', rest @ ..] if !rest.is_empty() => {
@@ -216,12 +216,13 @@ fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     reply_id_and_fields(reply, entry);
 }
 
-/// Counts the memory for delivering entries to a consumer, and fails as soon as they do not fit.
+/// Accounts for the memory needed to deliver entries to a consumer, and fails as soon as the budget is
+/// exceeded.
 fn count_delivery<'e>(
     meter: &mut Meter,
     mut entries: impl Iterator<Item = Entry<'e>>,
 ) -> Result<(), Shortfall> {
-    /// The id in the reply, in the pending entries list and in the replication stream.
+    /// Per-entry overhead for the ID in the reply, the pending entries list and the replication stream.
     const PER_ENTRY: usize = 384;
     const PER_FIELD: usize = 16;
     entries.try_for_each(|entry| {
@@ -242,8 +243,8 @@ fn reply_id_and_fields(reply: &mut Reply<'_>, entry: &Entry<'_>) {
 
 /// Replies with these entries.
 fn reply_entries<'e>(reply: &mut Reply<'_>, entries: impl Iterator<Item = Entry<'e>> + Clone) {
-    /// From this number on, the entries are read twice: to count them, and to write them. For fewer, a list of them is
-    /// quicker.
+    /// At or above this count, iterate twice: once to count the entries and once to write them. Below it,
+    /// collecting them is faster.
     const MANY: usize = 1000;
     let some: Vec<_> = entries.clone().take(MANY).collect();
     if some.len() < MANY {
@@ -260,7 +261,7 @@ fn since(now: u64, then: u64) -> i64 {
     i64::try_from(now.saturating_sub(then)).unwrap_or(i64::MAX)
 }
 
-/// The stream at `key`, and its group with this name.
+/// Looks up the stream at `key` and its group `name`.
 fn stream_and_group<'k>(
     keyspace: &'k mut Keyspace,
     at: At,

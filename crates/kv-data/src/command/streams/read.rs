@@ -17,11 +17,11 @@ use crate::resp::{Protocol, Reply};
 struct Request<'a> {
     /// How long to wait, in milliseconds. 0 means no timeout; `None` means not to wait.
     block: Option<u64>,
-    /// The most entries of each stream to return.
+    /// Maximum number of entries to return per stream.
     count: usize,
     /// A group and one of its consumers.
     reader: Option<(&'a [u8], &'a [u8])>,
-    /// Delivered entries count as acknowledged at once.
+    /// `NOACK`: entries are acknowledged on delivery.
     no_ack: bool,
     /// `CLAIM`: entries that have been pending for this many milliseconds come before new ones.
     claim: Option<u64>,
@@ -104,7 +104,7 @@ impl<'a> Request<'a> {
     fn start(&self, ctx: &mut Ctx<'_>, key: &[u8], from: &[u8]) -> Result<From, CommandError> {
         let stream = ctx.keyspace.read::<Stream>(ctx.at(), key)?;
         let last = match (from, stream.map(|stream| stream.marks().last)) {
-            // The reply begins with the last entry. If there is none, it begins with the next new one.
+            // Start at the last entry, or at the next new entry if the stream is empty.
             (b"+", last) => stream.and_then(Stream::top).and_then(StreamId::previous).or(last),
             (_, last) => last,
         };
@@ -129,17 +129,17 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The time `name` at `index`. `negative` ends the error for a time below 0.
+/// Parses the duration `name` at `index`. `negative` is the error message suffix for a negative value.
 fn millis(args: Args<'_>, index: usize, name: &str, negative: &str) -> Result<u64, CommandError> {
     let error = |why| CommandError::text(format!("ERR {name} {why}"));
     let millis = args.integer(index).map_err(|_| error("is not an integer or out of range"))?;
     u64::try_from(millis).map_err(|_| error(negative))
 }
 
-/// A pending entry that `CLAIM` takes: when it was delivered, its ID, and how often it was delivered.
+/// A pending entry selected by `CLAIM`: delivery time, ID and delivery count.
 type Claim = (u64, StreamId, u64);
 
-/// Up to `most` entries that have been pending for `least` milliseconds, those that have waited longest first.
+/// Up to `most` entries that have been idle for at least `least` milliseconds, longest idle first.
 fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> Vec<Claim> {
     let idle =
         group.pending().iter().filter(|(_, pending)| now.saturating_sub(pending.delivered_at) >= least);
@@ -149,9 +149,9 @@ fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> 
     idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(most).collect()
 }
 
-/// After how many milliseconds a group may have an entry that has been pending for `least`.
+/// Milliseconds until an entry in the group could reach the idle time `least`.
 fn next_claim(group: &Group, least: u64, now: u64) -> u64 {
-    /// An entry that another consumer gets meanwhile is looked for no more often than this.
+    /// Minimum interval for polling for entries that are delivered to other consumers in the meantime.
     const SHORTEST_ROUND: u64 = 100;
     let times = group
         .pending()
@@ -183,7 +183,8 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Reads the parts with the entries that a consumer is about to get, so that it gets those of all streams or of none.
+/// Loads the chunks that hold the entries about to be delivered, so that delivery is all-or-nothing across
+/// streams.
 fn read_parts(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_as::<Stream>(ctx.at(), key).ok().flatten());
@@ -273,7 +274,7 @@ fn ensure_delivery(ctx: &Ctx<'_>, request: &Request<'_>, starts: &[From]) -> Com
     Ok(())
 }
 
-/// Replies with an entry under `CLAIM`: also how long it was pending, and how often it was delivered before.
+/// Writes an entry in the `CLAIM` format, which adds its idle time and previous delivery count.
 fn reply_claimed(reply: &mut Reply<'_>, entry: &Entry<'_>, idle: i64, deliveries: u64) {
     reply.array(4);
     reply_id_and_fields(reply, entry);
@@ -281,7 +282,7 @@ fn reply_claimed(reply: &mut Reply<'_>, entry: &Entry<'_>, idle: i64, deliveries
     reply.unsigned(deliveries);
 }
 
-/// Delivers entries that no consumer has received yet, after those that `CLAIM` takes.
+/// Delivers the entries selected by `CLAIM`, followed by entries that no consumer has received yet.
 fn deliver(ctx: &mut Ctx<'_>, taker: Taker<'_>, request: &Request<'_>) -> CommandResult {
     let (at, now) = (ctx.at(), ctx.now);
     let Some(stream) = ctx.keyspace.read::<Stream>(at, taker.key)? else { return Ok(()) };
@@ -320,7 +321,7 @@ fn deliver(ctx: &mut Ctx<'_>, taker: Taker<'_>, request: &Request<'_>) -> Comman
     Ok(())
 }
 
-/// Shows the entries that the consumer has not acknowledged. This counts as another delivery.
+/// Replies with the consumer's unacknowledged entries. This counts as another delivery.
 fn show_pending(ctx: &mut Ctx<'_>, taker: Taker<'_>, from: StreamId, count: usize) -> CommandResult {
     let now = ctx.now;
     let at = ctx.at();
@@ -348,7 +349,7 @@ fn show_pending(ctx: &mut Ctx<'_>, taker: Taker<'_>, from: StreamId, count: usiz
     Ok(())
 }
 
-/// Begins a reply with this number of streams.
+/// Writes the reply header for `streams` streams.
 fn begin(ctx: &mut Ctx<'_>, streams: usize) {
     match ctx.reply.protocol() {
         Protocol::Resp2 => ctx.reply.array(streams),
@@ -363,7 +364,7 @@ fn name(ctx: &mut Ctx<'_>, key: &[u8]) {
     ctx.reply.bulk(key);
 }
 
-/// The entries that a reader has already, if it begins at `from`.
+/// Describes the entries that a reader starting at `from` has already seen.
 fn past(from: From, group: Option<&Arc<[u8]>>) -> Past {
     match (from, group) {
         (From::New, Some(group)) => Past::Delivered(Arc::clone(group)),
@@ -372,8 +373,8 @@ fn past(from: From, group: Option<&Arc<[u8]>>) -> Past {
     }
 }
 
-/// Called when there are no entries. If the client wants to wait, the command runs again later. It then begins at the
-/// same entries, so `$` keeps its present meaning.
+/// Called when there are no entries. A blocking request is retried later with its start IDs pinned, so that
+/// `$` keeps its current meaning.
 fn wait(
     ctx: &mut Ctx<'_>,
     args: Args<'_>,

@@ -1,5 +1,5 @@
-//! Deleting entries with regard to the groups that still refer to them: XDELEX, XACKDEL, and trimming. They are replicated as
-//! XACK, XDEL and XTRIM, because only Redis from 8.2 on knows them.
+//! Deletion of stream entries that consumer groups may still reference: XDELEX, XACKDEL and trimming. These
+//! are replicated as XACK, XDEL and XTRIM, because Redis supports the newer forms only from 8.2.
 
 use std::collections::BTreeMap;
 
@@ -9,31 +9,31 @@ use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
 use crate::keyspace::value::Stream;
 use crate::keyspace::value::stream::{StreamId, Trim};
 
-/// The replies for one ID.
+/// Per-ID reply codes.
 const MISSING: i64 = -1;
 const DELETED: i64 = 1;
 const STILL_NEEDED: i64 = 2;
 
-/// What happens to an entry that groups refer to.
+/// How to handle an entry that consumer groups reference.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// `KEEPREF`: it is deleted, and stays pending.
+    /// `KEEPREF`: delete the entry, but leave it in the pending entries lists.
     #[default]
     Keep,
-    /// `DELREF`: it is deleted, and no longer pending.
+    /// `DELREF`: delete the entry, and remove it from the pending entries lists.
     Drop,
-    /// `ACKED`: it stays until all groups have read and acknowledged it.
+    /// `ACKED`: keep the entry until all groups have read and acknowledged it.
     Wait,
 }
 
 impl Policy {
-    /// The policy that the argument at `index` names.
+    /// Parses the policy keyword at `index`.
     pub(super) fn at(args: Args<'_>, index: usize) -> Option<Self> {
         args.choice(index, [("KEEPREF", Self::Keep), ("DELREF", Self::Drop), ("ACKED", Self::Wait)])
     }
 }
 
-/// Reads `[KEEPREF | DELREF | ACKED] IDS count id ...` from `index` on, in any order.
+/// Parses `[KEEPREF | DELREF | ACKED] IDS count id ...`, in any order, starting at `index`.
 fn parse(args: Args<'_>, mut index: usize) -> Result<(Policy, Vec<StreamId>), CommandError> {
     let (mut policy, mut texts) = (None, None);
     while index < args.len() {
@@ -59,7 +59,7 @@ pub(super) struct Done {
     /// The entries that are no longer pending, by group.
     settled: BTreeMap<Vec<u8>, Vec<StreamId>>,
     deleted: Vec<StreamId>,
-    /// How many of the oldest entries were trimmed, and how many entries that left.
+    /// The number of oldest entries trimmed, and the resulting stream length.
     trimmed: (usize, usize),
 }
 
@@ -93,19 +93,19 @@ impl Done {
         }
         ids.iter().for_each(|id| done.settle_everywhere(stream, *id));
         stream.trim(Trim::Len(done.trimmed.1), false, 0);
-        // Entries behind one that stays leave a gap, as if XDEL had deleted them.
+        // Entries after a retained entry are deleted individually, as with XDEL.
         done.deleted = ids.into_iter().skip(oldest).filter(|id| stream.delete(*id)).collect();
         done
     }
 
-    /// How many entries are gone.
+    /// Total number of entries removed.
     pub(super) fn removed(&self) -> usize {
         self.trimmed.0 + self.deleted.len()
     }
 
     /// Replicates all changes.
     pub(super) fn replicate(&self, ctx: &mut Ctx<'_>, key: &[u8]) {
-        /// The most IDs in one command.
+        /// Maximum number of IDs per replicated command.
         const AT_ONCE: usize = 100_000;
         if let (count @ 1.., len) = self.trimmed {
             ctx.effects.changed(count);
@@ -180,7 +180,7 @@ pub(super) fn xdelex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 pub(super) fn xackdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (policy, ids) = parse(args, 3)?;
     run(ctx, args.at(1), &ids, |done, stream, id| match done.settle(stream, args.at(2), id) {
-        // An entry that was pending counts as deleted, even if it had gone before.
+        // A pending entry is reported as deleted, even if it was already gone from the stream.
         true => done.delete(stream, policy, id).max(DELETED),
         false => MISSING,
     })
