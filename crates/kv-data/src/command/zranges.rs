@@ -1,4 +1,4 @@
-//! Ranges of sorted sets, by position, by score or by member.
+//! Sorted set range commands: by rank, by score or in lexicographical order.
 
 use std::ops::Range;
 
@@ -59,20 +59,20 @@ crate::commands! { DataHandler, SortedSet;
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a range of indexes. Deletes the sorted set if all members were removed.",
         usage: "key start stop", since: "2.0.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zremrangebyscore" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a range of scores. Deletes the sorted set if all members were removed.",
         usage: "key min max", since: "1.2.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes members in a sorted set within a lexicographical range. Deletes the sorted set if all members were removed.",
         usage: "key min max", since: "2.8.9",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
 }
 
-/// Members with their scores, in the order of a reply.
+/// Members with their scores, in reply order.
 pub(super) type Members = Vec<(f64, Box<[u8]>)>;
 
 /// How a range is given.
@@ -83,7 +83,7 @@ enum By {
     Lex,
 }
 
-/// A bound of a range of scores.
+/// One end of a score range.
 #[derive(Clone, Copy, Debug)]
 struct ScoreBound {
     score: f64,
@@ -93,7 +93,7 @@ struct ScoreBound {
 impl ScoreBound {
     fn parse(text: &[u8]) -> Result<Self, CommandError> {
         let number = text.strip_prefix(b"(");
-        // As in Redis, an empty text counts as 0.
+        // As in Redis, an empty string is treated as 0.
         let score = match number.unwrap_or(text) {
             b"" => Some(0.0),
             number => parse_f64(number),
@@ -103,7 +103,7 @@ impl ScoreBound {
     }
 }
 
-/// A bound of a range of members.
+/// One end of a lexicographical range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LexBound<'a> {
     Lowest,
@@ -175,7 +175,7 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// A whole request for a range.
+/// A parsed range query.
 #[derive(Debug)]
 struct Query<'a> {
     bounds: Bounds<'a>,
@@ -185,8 +185,8 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Reads the bounds at `at`, and the options after them. If `by` or `reverse` is `None`, an option can set it;
-    /// otherwise the command's name has.
+    /// Parses the bounds at `at` and the options after them. `by` and `reverse` are `Some` if the command
+    /// name implies them; otherwise options may set them.
     fn parse(
         args: Args<'a>,
         at: usize,
@@ -275,7 +275,7 @@ pub(super) fn reply_members<T: AsRef<[u8]>>(ctx: &mut Ctx<'_>, members: &[(f64, 
     members.iter().for_each(|(score, member)| layout.write(&mut ctx.reply, *score, member.as_ref()));
 }
 
-/// The form of a reply with members.
+/// The layout of a reply that lists members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
     Names,
@@ -284,7 +284,7 @@ pub(super) enum Layout {
 }
 
 impl Layout {
-    /// Writes the head of a reply with `count` members.
+    /// Writes the reply header for `count` members.
     pub(super) fn begin(reply: &mut Reply<'_>, count: usize, with_scores: bool) -> Self {
         let layout = match (with_scores, reply.protocol()) {
             (false, _) => Self::Names,
@@ -307,7 +307,7 @@ impl Layout {
     }
 }
 
-/// Stores members at `key`, replacing its old value, and replies with their number.
+/// Overwrites `key` with `members`, and replies with the member count.
 pub(super) fn store_members<T: AsRef<[u8]>>(
     ctx: &mut Ctx<'_>,
     key: &[u8],
@@ -331,7 +331,7 @@ pub(super) fn store_members<T: AsRef<[u8]>>(
     Ok(())
 }
 
-/// Reads the first parts that a command of this module needs. `None` for other commands.
+/// Touches the first chunks that a range command needs, for prefetching. Returns `None` for other commands.
 pub(super) fn touch(name: &str, args: Args<'_>, set: &ZSet) -> Option<()> {
     let by = if name.ends_with("score") || name == "zcount" {
         By::Score

@@ -13,8 +13,8 @@ crate::commands! { DataHandler, SortedSet;
         proxy: Forward, merge: Elements(|args| Named::scored(args, 1)),
         summary: "Adds one or more members to a sorted set, or updates their scores. Creates the key if it doesn't exist.",
         usage: "key [NX | XX] [GT | LT] [CH] [INCR] <score member>...", since: "1.2.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
-        history: ["2.4.0" "One call takes several elements.", "3.0.2" "New options: NX, XX, CH and INCR.",
+        complexity: "O(M log N) for M members added to a sorted set of N.",
+        history: ["2.4.0" "Accepts multiple elements.", "3.0.2" "New options: NX, XX, CH and INCR.",
             "6.2.0" "New options: GT and LT."];
     "zincrby" 4 [WRITE DENYOOM FAST LAST_MEMBER RANKED] => zincrby, keys: FIRST [Value(RW ACCESS UPDATE)],
         acl: [SORTEDSET], proxy: Forward, merge: Elements(|_| Named::from(3, 1, Add(2))),
@@ -24,8 +24,8 @@ crate::commands! { DataHandler, SortedSet;
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Removes one or more members from a sorted set. Deletes the sorted set if all members were removed.",
         usage: "key member...", since: "1.2.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
-        history: ["2.4.0" "One call takes several elements."];
+        complexity: "O(M log N) for M members removed from a sorted set of N.",
+        history: ["2.4.0" "Accepts multiple elements."];
     "zcard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, ZSet::len), keys: FIRST [Value(RO)], acl: [SORTEDSET], proxy: Forward,
         summary: "Returns the number of members in a sorted set.", usage: "key", since: "1.2.0", complexity: "O(1)";
     "zscore" 3 [READONLY FAST MEMBER] => zscore, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
@@ -48,41 +48,41 @@ crate::commands! { DataHandler, SortedSet;
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the lowest-scoring members from a sorted set after removing them. Deletes the sorted set if the last member was popped.",
         usage: "key [count]", since: "5.0.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zpopmax" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, true),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the highest-scoring members from a sorted set after removing them. Deletes the sorted set if the last member was popped.",
         usage: "key [count]", since: "5.0.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Returns the highest- or lowest-scoring members from one or more sorted sets after removing them. Deletes the sorted set if the last member was popped.",
         usage: "numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "bzpopmin" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, false),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes and returns the member with the lowest score from one or more sorted sets. Blocks until a member is available otherwise. Deletes the sorted set if the last element was popped.",
         usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
-        history: ["6.0.0" "The timeout can have a fraction."];
+        history: ["6.0.0" "Accepts a fractional timeout."];
     "bzpopmax" -3 [WRITE FAST BLOCKING] => |ctx, args| blocking_pop(ctx, args, true),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes and returns the member with the highest score from one or more sorted sets. Blocks until a member available otherwise.  Deletes the sorted set if the last element was popped.",
         usage: "key... timeout", since: "5.0.0", complexity: "O(K + log N) for K keys, and a sorted set of N members.",
-        history: ["6.0.0" "The timeout can have a fraction."];
+        history: ["6.0.0" "Accepts a fractional timeout."];
     "bzmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [SORTEDSET], proxy: Forward,
         merge: Taken,
         summary: "Removes and returns a member by score from one or more sorted sets. Blocks until a member is available otherwise. Deletes the sorted set if the last element was popped.",
         usage: "timeout numkeys key... <MIN | MAX> [COUNT count]", since: "7.0.0",
-        complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.";
+        complexity: "O(M log N) for M members removed from a sorted set of N.";
     "zrandmember" -2 [READONLY] => zrandmember, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
         summary: "Returns one or more random members from a sorted set.", usage: "key [count [WITHSCORES]]",
-        since: "6.2.0", complexity: "O(M log N) for M members added, taken or picked, in a sorted set of N.",
+        since: "6.2.0", complexity: "O(M log N) for M members sampled from a sorted set of N.",
         tips: "nondeterministic_output";
     "zscan" -3 [READONLY] => zscan, keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: AtMaster,
         summary: "Iterates over members and scores of a sorted set.",
         usage: "key cursor [MATCH pattern] [COUNT count] [NOSCORES]", since: "2.8.0",
-        complexity: "O(N) for a COUNT of N; a whole pass looks at every element.", tips: "nondeterministic_output",
+        complexity: "O(N) for a COUNT of N; a full iteration visits every element.", tips: "nondeterministic_output",
         history: ["8.0.0" "New option: NOSCORES."];
 }
 
@@ -101,7 +101,7 @@ struct AddOptions {
 }
 
 impl AddOptions {
-    /// Reads the options. Also returns the index of the first score.
+    /// Parses the options. Also returns the index of the first score.
     fn parse(args: Args<'_>) -> Result<(Self, usize), CommandError> {
         let mut options = Self::default();
         let mut index = 2;
@@ -117,7 +117,7 @@ impl AddOptions {
         Ok((options, index))
     }
 
-    /// Refuses options that exclude each other. Also refuses the `left` remaining arguments if they are not pairs.
+    /// Rejects mutually exclusive options, and checks that the `left` remaining arguments form pairs.
     fn check(self, left: usize) -> Result<(), CommandError> {
         if left == 0 || !left.is_multiple_of(2) {
             return Err(CommandError::Syntax);
@@ -322,7 +322,7 @@ fn blocking_pop(ctx: &mut Ctx<'_>, args: Args<'_>, max: bool) -> CommandResult {
     Ok(())
 }
 
-/// Pops from the first existing sorted set, like ZMPOP. With `waits` the first argument is a timeout.
+/// Pops from the first existing sorted set, like ZMPOP. If `waits` is set, the first argument is a timeout.
 fn pop_first(ctx: &mut Ctx<'_>, args: Args<'_>, waits: bool) -> CommandResult {
     let (keys, index) = pop_keys(args, waits)?;
     let max = args.choice(index, [("MAX", true), ("MIN", false)]).ok_or(CommandError::Syntax)?;

@@ -19,9 +19,9 @@ const ELEMENT_OVERHEAD: usize = 48;
      Request less data at a time, or raise the limit"
 )]
 pub struct Shortfall {
-    /// A lower bound of the bytes that the request needs.
+    /// A lower bound on the bytes that the request needs.
     pub needed: usize,
-    /// The bytes that the request could have had.
+    /// The bytes available to the request.
     pub available: usize,
 }
 

@@ -1,6 +1,6 @@
-//! Numbers as Redis reads and writes them.
+//! Redis-compatible number parsing and formatting.
 
-/// Parses a 64-bit signed integer as Redis does: no spaces, no plus sign, no leading zeros, `-0` refused.
+/// Parses a 64-bit signed integer as Redis does, rejecting spaces, a plus sign, leading zeros and `-0`.
 #[inline]
 #[must_use]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
@@ -12,7 +12,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// The number that up to 19 digits stand for. Longer texts could overflow, and are refused.
+/// Parses up to 19 digits. Longer input is rejected because it could overflow.
 fn parse_digits(digits: &[u8]) -> Option<u64> {
     let add = |sum: u64, digit: &u8| digit.is_ascii_digit().then(|| sum * 10 + u64::from(digit - b'0'));
     if (1..=19).contains(&digits.len()) { digits.iter().try_fold(0, add) } else { None }
@@ -21,7 +21,7 @@ fn parse_digits(digits: &[u8]) -> Option<u64> {
 /// Parses a floating-point number as Redis does: no surrounding spaces, `inf` and exponents allowed, no NaN.
 #[must_use]
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
-    /// The longest text that Redis accepts as a number. A sum can have hundreds of digits.
+    /// Maximum length of a number in Redis. The result of an increment can have hundreds of digits.
     const LONGEST: usize = 5 * 1024 - 1;
     if let Some(whole) = parse_digits(text) {
         return Some(whole as f64);
@@ -30,22 +30,22 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
         return None;
     }
     let text = std::str::from_utf8(text).ok()?;
-    // A number too large for a double is refused. Infinity must be given by its name.
+    // Reject numbers that overflow a double. Infinity must be spelled out.
     let named = || text.bytes().any(|b| b.eq_ignore_ascii_case(&b'i'));
     text.parse::<f64>().ok().filter(|number| number.is_finite() || (!number.is_nan() && named()))
 }
 
-/// Writes a double in the shortest form that reads back as the same number, as Valkey and Redis 8 show scores. Whole
-/// numbers have all their digits (`1722000000123456768`). Others have an exponent where that is shorter (`0.000001`,
+/// Formats a double in the shortest form that round-trips, as Valkey and Redis 8 do for scores. Integers are
+/// written in full (`1722000000123456768`). Other numbers use an exponent where that is shorter (`0.000001`,
 /// `1.5e-7`, `1e+20`).
 #[must_use]
 pub fn format_float(number: f64) -> String {
     with_float(number, str::to_owned)
 }
 
-/// Shows the text of [`format_float`]. Numbers that need no exponent take no allocation.
+/// Passes the output of [`format_float`] to `show`. Does not allocate for numbers without an exponent.
 pub(super) fn with_float<R>(number: f64, show: impl FnOnce(&str) -> R) -> R {
-    /// Whole numbers up to this one are written like integers.
+    /// Whole numbers up to this magnitude are formatted as integers.
     const WHOLE: f64 = (1_u64 << 62) as f64;
     let (whole, size) = (number as i64, number.abs());
     if size <= WHOLE && (whole as f64).to_bits() == number.to_bits() {
@@ -61,7 +61,8 @@ pub(super) fn with_float<R>(number: f64, show: impl FnOnce(&str) -> R) -> R {
     show(&format_shortest(number))
 }
 
-/// Like [`format_float`], but digits that are not needed to identify a whole number become zeros, as in `DEBUG DIGEST`.
+/// Like [`format_float`], but writes the insignificant digits of large integers as zeros, as `DEBUG DIGEST`
+/// does.
 #[must_use]
 pub fn format_shortest(number: f64) -> String {
     if !number.is_finite() {
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn floats_are_written_as_valkey_does() {
-        // Replies of Valkey 9.1 and Redis 8.0 to ZSCORE.
+        // The expected values are ZSCORE replies from Valkey 9.1 and Redis 8.0.
         for (number, text) in [
             (3.0, "3"),
             (-0.0, "-0"),

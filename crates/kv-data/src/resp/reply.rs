@@ -6,26 +6,26 @@ use super::number::with_float;
 /// The version of the protocol that a connection uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// RESP2, which every connection begins with.
+    /// RESP2, the default for new connections.
     #[default]
     Resp2,
     /// RESP3, chosen by `HELLO 3`.
     Resp3,
 }
 
-/// The longest string that [`write_short`] takes.
+/// Maximum string length for [`write_short`].
 const SHORT: usize = 32;
 
-/// Writes a bulk string at the beginning of `room`, and returns how many bytes that took.
+/// Writes a bulk string at the start of `room`. Returns the number of bytes written.
 #[inline(always)]
 fn write_short(room: &mut [u8], bytes: &[u8]) -> Option<usize> {
-    /// Copies the first and the last `N` bytes. These are all of up to twice as many.
+    /// Copies the first and last `N` bytes, which covers any slice of up to `2 * N` bytes.
     fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8]) -> Option<()> {
         *to.first_chunk_mut::<N>()? = *from.first_chunk()?;
         *to.last_chunk_mut::<N>()? = *from.last_chunk()?;
         Some(())
     }
-    /// The two bytes behind the `$` for each length.
+    /// The two bytes that follow the `$`, indexed by length.
     const DIGITS: &[u8] = b"0\r1\r2\r3\r4\r5\r6\r7\r8\r9\r1011121314151617181920212223242526272829303132";
     let len = bytes.len();
     let start = if len < 10 { 4 } else { 5 };
@@ -45,7 +45,7 @@ fn write_short(room: &mut [u8], bytes: &[u8]) -> Option<usize> {
     Some(start + bytes.len() + 2)
 }
 
-/// Writes replies to the end of a buffer.
+/// Appends replies to a buffer.
 #[derive(Debug)]
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
@@ -70,7 +70,7 @@ enum Growth {
 }
 
 impl<'a> Reply<'a> {
-    /// A writer to the end of `out`.
+    /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
         Self {
@@ -83,8 +83,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Limits the buffer to `limit` bytes. The client is closed when the buffer holds more, so from then on nothing is
-    /// added.
+    /// Limits the buffer to `limit` bytes. Output beyond the limit is dropped, because the client will be
+    /// disconnected anyway.
     #[inline]
     #[must_use]
     pub fn limited(self, limit: usize) -> Self {
@@ -195,7 +195,7 @@ impl<'a> Reply<'a> {
         self.out.len()
     }
 
-    /// Writes the line that begins a reply. Most numbers have few digits; such a line is added in one step.
+    /// Writes a type byte and a number, with a fast path for one or two digits.
     #[inline]
     fn header(&mut self, kind: u8, number: i64) {
         if !self.accepts(0) {
@@ -253,12 +253,12 @@ impl<'a> Reply<'a> {
         self.integer(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
-    /// An integer. A number above the highest one counts as that.
+    /// An unsigned integer, saturating at `i64::MAX`.
     pub fn unsigned(&mut self, number: u64) {
         self.integer(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
-    /// A truth value in the form that Redis' commands use in both protocols: `:1` or `:0`.
+    /// A boolean as `:1` or `:0`, which Redis commands use in both protocol versions.
     pub fn one_or_zero(&mut self, truth: bool) {
         self.integer(i64::from(truth));
     }
@@ -273,7 +273,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Most elements of collections are short. They are written in pieces of a fixed size, which need no call of `memcpy`.
+    /// Fast path for short strings, which most collection elements are. Fixed-size copies avoid a call to
+    /// `memcpy`.
     #[inline(always)]
     fn short_bulk(&mut self, bytes: &[u8]) {
         const ROOM: usize = SHORT + "$32\r\n\r\n".len();
@@ -293,7 +294,7 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// A bulk string of an integer's digits.
+    /// An integer formatted as a bulk string.
     pub fn bulk_integer(&mut self, number: i64) {
         self.bulk(itoa::Buffer::new().format(number).as_bytes());
     }
@@ -324,7 +325,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A value in the form that `write` gives it, or nil.
+    /// Writes `value` using `write`, or nil if it is `None`.
     pub fn or_nil<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {
         match value {
             Some(value) => write(self, value),
@@ -332,7 +333,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A text for people: verbatim string in RESP3, bulk string in RESP2.
+    /// Human-readable text: a verbatim string in RESP3, a bulk string in RESP2.
     pub fn verbatim(&mut self, text: impl AsRef<[u8]>) {
         let text = text.as_ref();
         match self.protocol {
@@ -374,7 +375,7 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// A double of RESP3 with exactly these digits.
+    /// A preformatted RESP3 double.
     pub fn digits(&mut self, text: &str) {
         if !self.accepts(0) {
             return;
@@ -384,24 +385,24 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// The head of an array of `len` replies that follow.
+    /// The header of an array of `len` elements.
     pub fn array(&mut self, len: usize) {
         self.header(b'*', i64::try_from(len).unwrap_or(i64::MAX));
     }
 
-    /// The head of a set of `len` replies; an array in RESP2.
+    /// The header of a set of `len` elements; an array in RESP2.
     pub fn set(&mut self, len: usize) {
         let kind = if self.protocol == Protocol::Resp3 { b'~' } else { b'*' };
         self.header(kind, i64::try_from(len).unwrap_or(i64::MAX));
     }
 
-    /// The head of a push message with `len` replies, which is not an answer to a request. An array in RESP2.
+    /// The header of an out-of-band push message of `len` elements; an array in RESP2.
     pub fn push(&mut self, len: usize) {
         let kind = if self.protocol == Protocol::Resp3 { b'>' } else { b'*' };
         self.header(kind, i64::try_from(len).unwrap_or(i64::MAX));
     }
 
-    /// The head of a map of `len` pairs; an array of twice as many in RESP2.
+    /// The header of a map of `len` pairs; a flat array in RESP2.
     pub fn map(&mut self, len: usize) {
         match self.protocol {
             Protocol::Resp3 => self.header(b'%', i64::try_from(len).unwrap_or(i64::MAX)),
@@ -409,7 +410,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Bytes that are already in the form of the protocol.
+    /// Bytes that are already RESP-encoded.
     pub fn raw(&mut self, bytes: &[u8]) {
         if self.fits(bytes.len()) {
             self.out.extend_from_slice(bytes);

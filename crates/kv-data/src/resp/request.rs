@@ -7,20 +7,20 @@ use memchr::memchr;
 
 use super::{Protocol, Reply};
 
-/// Limits for the requests of a client.
+/// Request size limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The most arguments of a request.
+    /// Maximum number of arguments.
     pub args: usize,
-    /// The longest argument in bytes (`proto-max-bulk-len`).
+    /// Maximum argument length in bytes (`proto-max-bulk-len`).
     pub bulk: usize,
-    /// The longest inline request in bytes.
+    /// Maximum length of an inline request in bytes.
     pub inline: usize,
 }
 
 impl Limits {
-    /// The limits for an authenticated client. It may send as many arguments as in Redis since 7.0; the size of its
-    /// buffer limits them.
+    /// The limits for an authenticated client. As in Redis 7.0 and later, the argument count is effectively
+    /// bounded only by the query buffer size.
     #[must_use]
     pub const fn trusted(bulk: usize) -> Self {
         Self { args: i32::MAX as usize, bulk, inline: 64 * 1024 }
@@ -30,7 +30,7 @@ impl Limits {
     pub const UNAUTHENTICATED: Self = Self { args: 10, bulk: 16 * 1024, inline: 64 * 1024 };
 }
 
-/// A violation of the protocol. The connection is closed after this error was sent.
+/// A protocol violation. The connection is closed after the error is sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// The number of arguments is not a number, or is too large.
@@ -60,7 +60,7 @@ pub enum ParseError {
     /// The line with the length of an argument is too long.
     #[error("ERR Protocol error: too big bulk count string")]
     BulkCountTooBig,
-    /// The quotes of an inline request do not match.
+    /// An inline request has unbalanced quotes.
     #[error("ERR Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
 }
@@ -70,17 +70,17 @@ pub enum ParseError {
 pub struct Request {
     /// The arguments as ranges of the buffer, the command's name first.
     pub args: Vec<Range<usize>>,
-    /// The arguments of an inline request. They were unquoted, so they are copies. Used if `args` is empty.
+    /// The arguments of an inline request, copied because they must be unquoted. Used if `args` is empty.
     pub inline: Vec<Vec<u8>>,
     /// The offset in the buffer at which the request ends.
     pub end: usize,
 }
 
-/// For how many arguments a request keeps its memory.
+/// Maximum argument capacity retained between requests.
 const KEPT_ARGS: usize = 256;
 
 impl Request {
-    /// Bytes that the request takes beside the `Request` itself.
+    /// Heap memory used by the request, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let inline = self.inline.iter().map(Vec::capacity).sum::<usize>();
@@ -99,23 +99,23 @@ impl Request {
 /// The result of parsing.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Parsed {
-    /// A complete request. It may be empty (a blank line, or `*0`); the caller skips it then.
+    /// A complete request. It may be empty (a blank line or `*0`), in which case the caller skips it.
     Complete,
     /// More bytes are needed.
     Incomplete,
 }
 
-/// Parses the requests of a connection. It remembers how much of an incomplete request was read. So a large request
-/// that arrives in pieces is not read from its start each time.
+/// An incremental request parser. It remembers its progress, so a large request that arrives in pieces is not
+/// parsed again from the start.
 #[derive(Debug, Default)]
 pub struct RequestParser {
-    /// The number of missing arguments of the present array, if there is one.
+    /// Number of arguments still expected in the current array, if any.
     pending: Option<usize>,
     /// The offset at which the next argument begins.
     at: usize,
 }
 
-/// The longest line that may hold a length.
+/// Maximum size of a length line.
 const COUNT_LINE: usize = 64 * 1024;
 
 impl RequestParser {
@@ -191,14 +191,14 @@ impl RequestParser {
         outcome
     }
 
-    /// Whether a part of a request was read. The next call then needs the same [`Request`].
+    /// Whether a request is partially parsed. If so, the next call must pass the same [`Request`].
     #[inline]
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.pending.is_some()
     }
 
-    /// Forgets the incomplete request. It will be parsed from its start again.
+    /// Discards the progress on an incomplete request, so that it is parsed again from the start.
     pub fn restart(&mut self) {
         self.pending = None;
     }
@@ -214,7 +214,7 @@ impl RequestParser {
         }
     }
 
-    /// How many bytes the buffer should hold for the present argument; 0 if that is not known.
+    /// The buffer length needed to complete the current argument, or 0 if unknown.
     #[must_use]
     pub fn wanted(&self, buffer: &[u8]) -> usize {
         let Some(_) = self.pending else { return 0 };
@@ -225,7 +225,7 @@ impl RequestParser {
     }
 }
 
-/// Appends a request of these arguments, as an array of bulk strings.
+/// Encodes `args` as an array of bulk strings and appends it to `out`.
 pub fn encode(out: &mut Vec<u8>, args: &[&[u8]]) {
     let mut reply = Reply::new(out, Protocol::Resp2);
     reply.array(args.len());
@@ -276,8 +276,8 @@ fn bulk_length(buffer: &[u8], at: usize) -> Result<Option<(usize, usize)>, Parse
     Ok(Some((len, next)))
 }
 
-/// A length and the offset behind it; `None` if more bytes are needed. The length itself is `None` if it is not a
-/// number.
+/// A parsed length and the offset after it, or `None` if more bytes are needed. The inner `None` means that
+/// the length is not a number.
 type Length = Option<(Option<i64>, usize)>;
 
 /// Reads a length and its line break at `at`.
@@ -307,8 +307,8 @@ fn any_length(buffer: &[u8], at: usize, too_big: ParseError) -> Result<Length, P
     Ok(Some((super::parse_i64(digits), at + cr + 2)))
 }
 
-/// The end of the line at the start of `rest`, if the line has at most `most` bytes. The result does not depend on how
-/// many bytes have arrived behind it.
+/// Finds the terminator `end` of a line of at most `most` bytes. The result does not depend on how much more
+/// data is buffered.
 fn find_within(most: usize, end: u8, rest: &[u8]) -> Option<usize> {
     memchr(end, rest.get(..=most).unwrap_or(rest))
 }

@@ -1,4 +1,4 @@
-//! Replaces the replies in a row of bytes by errors.
+//! Replaces the replies in an output buffer with errors.
 
 use kv_wire::Scanner;
 
