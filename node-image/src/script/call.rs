@@ -1,4 +1,4 @@
-//! The functions by which scripts run commands: `redis.call`, `redis.pcall`, `redis.setresp`, `redis.acl_check_cmd`.
+//! The Lua API for running commands: `redis.call`, `redis.pcall`, `redis.setresp` and `redis.acl_check_cmd`.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -12,10 +12,11 @@ use super::raw::{Fault, Frame, Item, Name, Outcome, add};
 use super::values::push_reply;
 use crate::resp::{Protocol, format_float};
 
-/// The largest size of all arguments of a command together. It is the same as for clients.
+/// Maximum total size of a command's arguments, the same as for clients.
 const MOST_BYTES: usize = 1 << 30;
 
-/// How many instructions a command counts as. A command may take long, so the time is checked after a few of them.
+/// Number of Lua instructions charged per command. Commands can be slow, so this makes the time limit get
+/// checked more often.
 const STEPS: usize = 200;
 
 /// How many arguments a command can have without an allocation.
@@ -24,7 +25,7 @@ const USUAL: usize = 16;
 /// A reply above this size noticeably reduces the memory that is left for Lua.
 const LARGE_REPLY: usize = 2 << 20;
 
-/// Adds the functions to the library `redis`.
+/// Registers these functions in the `redis` library.
 pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
     let raising = |succeeded: bool| if succeeded { Ok(()) } else { Err(Fault::Pushed) };
     let used = Rc::clone(limits);
@@ -43,7 +44,8 @@ pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::
         });
         Ok(())
     })?;
-    // All writes are replicated and kept, whatever a script chooses: copies and files never differ from their master.
+    // Validated but ignored: all writes are replicated and persisted, so replicas and the AOF never diverge
+    // from the master.
     add(lua, library, "set_repl", |frame| match frame.number(0).unwrap_or(0.0) as i64 {
         _ if frame.count() != 1 => refuse("server.set_repl() requires one argument."),
         0..=3 => Ok(()),
@@ -51,7 +53,7 @@ pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::
     })
 }
 
-/// Fails with an error that names no line.
+/// Raises an error without a line number.
 pub(super) fn refuse(text: &str) -> Outcome {
     Err(Fault::Reply(format!("ERR {text}")))
 }
@@ -91,7 +93,7 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
         }
     }
     if bytes > MOST_BYTES {
-        return push_error(frame, "ERR the arguments of a command have more than 1 GB together");
+        return push_error(frame, "ERR the total size of the command's arguments exceeds 1 GB");
     }
     let mut start = 0;
     for &(index, end) in &numbers {

@@ -1,4 +1,4 @@
-//! The Lua machine, and how it runs scripts.
+//! The Lua VM (`Machine`), which compiles and runs scripts.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,11 +16,11 @@ use crate::command::{CommandError, CommandResult};
 use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
 
-/// The smallest size of a table in bytes.
+/// Minimum size of a Lua table in bytes.
 const TABLE: usize = 40;
 
-/// A script, or a function of a library. It is stored by its number in a Lua table, because Rust can only hold a
-/// limited number of Lua values.
+/// A handle to a compiled script or library function. It is an index into a Lua table, because Rust can only
+/// hold a limited number of Lua values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Program(i32);
 
@@ -35,9 +35,9 @@ pub(super) struct Machine {
     /// Removes the arguments of the last script.
     clear: Function,
     programs: Table,
-    /// The highest number that a program has had.
+    /// The highest program index allocated so far.
     made: Cell<i32>,
-    /// The numbers of programs that were forgotten.
+    /// Freed program indices, available for reuse.
     free: RefCell<Vec<i32>>,
     limits: Rc<Limits>,
     json: json::Chosen,
@@ -48,7 +48,7 @@ const TOO_LONG: &str = "the script ran for too long without writing anything, an
                         in a cluster at most two thirds of spec.failover.busyAfter)";
 
 impl Machine {
-    /// Creates a Lua machine. Errors refer to the text of users as `chunk`.
+    /// Creates a Lua VM. `chunk` is the name used for user code in error messages.
     pub(super) fn new(chunk: Chunk) -> mlua::Result<Self> {
         let lua =
             Lua::new_with(StdLib::OS | StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
@@ -63,7 +63,8 @@ impl Machine {
         let (seen, clear): (Table, Function) =
             lua.load(include_str!("prelude.lua")).set_name("=redis").call(&host)?;
         host.raw_set("compile", lua.create_function(compiler(seen.clone()))?)?;
-        // The description is in a table, unlike the errors that Lua reports when it cannot call this function.
+        // Wrap the description in a table, to distinguish it from the errors that Lua raises when it cannot
+        // call this handler.
         let describe = lua.create_function(|lua, raised: Value| Ok([describe(lua, &raised)]))?;
         let runner = Runner::new(&lua, programs.clone(), seen.clone(), describe)?;
         let (made, free) = Default::default();
@@ -81,7 +82,7 @@ impl Machine {
         self.keep(&function)
     }
 
-    /// Runs a part of the prelude. It gets the functions from Rust, and the global variables of scripts.
+    /// Runs additional prelude code, passing it the host functions and the script globals.
     pub(super) fn prepare<T: FromLuaMulti>(&self, text: &str) -> mlua::Result<T> {
         self.lua.load(text).set_name("=redis").call((&self.host, &self.seen))
     }
@@ -103,7 +104,8 @@ impl Machine {
         let outcome = register.call::<(bool, Value)>(library);
         self.limits.set(None);
         if outcome.is_err() {
-            // If the library was stopped in the middle, `register` still waits for functions. This ends that.
+            // If the library was interrupted, `register` is still accepting registrations. Calling it again
+            // resets that state.
             let _ = register.call::<(bool, Value)>(());
         }
         self.tidy(MOST_MEMORY / 4);
@@ -114,7 +116,7 @@ impl Machine {
         }
     }
 
-    /// Stores a function, so that it can run until it is forgotten.
+    /// Stores a function so that it can be run until `forget` is called.
     pub(super) fn keep(&self, function: &Function) -> Result<Program, CommandError> {
         let number = self.free.borrow_mut().pop().unwrap_or(self.made.get() + 1);
         self.programs.raw_set(number, function).map_err(|error| failure(&error))?;
@@ -123,7 +125,7 @@ impl Machine {
     }
 
     pub(super) fn forget(&self, program: Program) {
-        // Removing an entry needs no memory.
+        // Removing an entry does not allocate.
         let _ = self.programs.raw_set(program.0, Value::Nil);
         self.free.borrow_mut().push(program.0);
     }
@@ -136,8 +138,8 @@ impl Machine {
         }
     }
 
-    /// Runs a program, and adds its reply to `out`, which is empty. With `passes` it gets keys and arguments as its
-    /// parameters.
+    /// Runs a program and writes its reply to `out`, which must be empty. If `passes` is set, the keys and
+    /// arguments are passed as function parameters.
     pub(super) fn run(
         &self,
         (program, passes): (Program, bool),
@@ -173,7 +175,7 @@ impl Machine {
         let mut writer = Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE };
         writer.value(value, 0);
         writer.reply.status()?;
-        // A client with a lower limit is closed instead.
+        // A client with a lower output limit is disconnected instead.
         if most == MOST_MEMORY && out.len() > most {
             return Err(CommandError::text(format!(
                 "ERR the reply of the script has more than {most} bytes"
@@ -183,7 +185,7 @@ impl Machine {
     }
 }
 
-/// The error of a program. It has no description if memory or the stack was too short for one.
+/// Converts a raised Lua error. It lacks a description if there was not enough memory or stack to build one.
 #[cold]
 fn raised_error(raised: Item<'_>, headroom: Option<usize>) -> CommandError {
     let text = |item| {
@@ -206,7 +208,7 @@ fn compile(lua: &Lua, text: &[u8], name: &str, seen: &Table) -> mlua::Result<Fun
 /// A function, or an error message.
 type Compiled = (Option<Function>, Option<String>);
 
-/// The function `loadstring`.
+/// Implements `loadstring`.
 fn compiler(seen: Table) -> impl Fn(&Lua, (LuaString, LuaString)) -> mlua::Result<Compiled> {
     move |lua, (text, name)| {
         Ok(match compile(lua, &text.as_bytes(), &name.to_string_lossy(), &seen) {

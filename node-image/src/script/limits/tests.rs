@@ -1,4 +1,4 @@
-//! Tests with scripts that would need too much time or memory.
+//! Tests for scripts that exceed the time or memory limits.
 
 use std::time::{Duration, Instant};
 
