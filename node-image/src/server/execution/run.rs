@@ -1,4 +1,4 @@
-//! Runs the handler of a command on data. Every such command passes here, whoever sent it.
+//! Runs data command handlers. Every data command goes through this module, regardless of its origin.
 
 use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, Settings, Wait};
 use crate::memory::budget;
@@ -8,17 +8,17 @@ use crate::server::{Cause, Client, ClientKey, Replies, Server};
 /// Where a command comes from.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) enum Origin {
-    /// A client, by a request, a transaction or a script. It gets the reply, and the effects are replicated.
+    /// A client's request, transaction or script. The client gets the reply, and the effects are replicated.
     Client(ClientKey),
-    /// A stream of writes that were accepted before: of the parent, of the append-only file, or of a slot move. There is no
-    /// reply, and the caller passes the command on.
+    /// Previously accepted writes from the upstream, the AOF or a slot migration. There is no reply, and the
+    /// caller propagates the command.
     Stream { db: usize },
 }
 
 impl Server {
-    /// Runs a command on data, and sends its events. If the command must wait for a key, returns what it waits for, and
-    /// there is no reply yet.
-    #[inline(always)] // each caller has one origin, and gets only the code for that
+    /// Runs a data command and publishes its events. If the command must block, returns the wait condition
+    /// and writes no reply.
+    #[inline(always)] // specializes the code for each caller's origin
     pub(in crate::server) fn run_data(
         &mut self,
         origin: Origin,
@@ -118,7 +118,7 @@ impl Server {
                     || self.clients.get(key).is_some_and(|client| self.is_one_server_for(client));
                 Settings { cluster_enabled: settings.cluster_enabled && !is_one_server(), ..settings }
             }
-            // What was accepted once is data, whatever the limit is now, or here.
+            // A write that was already accepted must be applied regardless of this node's current limits.
             Origin::Stream { .. } => {
                 Settings { max_bulk: usize::MAX, cluster_enabled: false, obeys: true, ..settings }
             }
@@ -150,7 +150,7 @@ fn discard_reply(client: &mut Client, start: usize) {
     }
 }
 
-/// A writer for a reply that nobody gets.
+/// A writer that discards the reply.
 pub(super) fn unheard(void: &mut Vec<u8>, protocol: Protocol) -> Reply<'_> {
     void.clear();
     Reply::new(void, protocol).limited(0)
