@@ -1,4 +1,4 @@
-//! Connects and reads replies on a thread that may wait.
+//! Blocking I/O: connecting to a server and reading replies.
 
 use std::io::{self, BufRead, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -8,28 +8,29 @@ use socket2::{Domain, Type};
 
 use crate::{Reply, Scanner};
 
-/// The step at which making a connection failed.
+/// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// No host was given.
     #[error("the node's address is not known")]
     NoAddress,
-    /// The name of this host has no address.
+    /// The host name could not be resolved.
     #[error("cannot resolve {0}: {1}")]
     Resolve(String, io::Error),
     /// This address did not accept the connection.
     #[error("cannot connect to {0}: {1}")]
     Connect(SocketAddr, io::Error),
-    /// TLS failed, or an option of the socket.
+    /// TLS setup or setting a socket option failed.
     #[error(transparent)]
     Setup(#[from] io::Error),
 }
 
-/// Connects to the first host that accepts a connection, and says which that is. The timeout applies to each address.
-/// `from` is the address to come from; `None` lets the system choose.
+/// Connects to the first reachable host, and returns the stream and that host's name. The timeout applies per
+/// address. `from` is the source address; `None` lets the OS choose.
 ///
 /// # Errors
-/// That of the last address. An unresolved name is reported only if no address was tried: a refusal says more about the server.
+/// Returns the error for the last address. A DNS error is reported only if no address was tried, because a
+/// connection error is more informative.
 pub fn dial(
     hosts: &[(String, u16)],
     from: Option<IpAddr>,
@@ -51,7 +52,7 @@ pub fn dial(
     Err(failed.or(unresolved).unwrap_or(DialError::NoAddress))
 }
 
-/// Connects, from another address if this machine has not the one that is asked for.
+/// Connects from the source address `from`, or from the default address if binding to it fails.
 fn dial_from(to: &SocketAddr, from: Option<IpAddr>, time: Duration) -> io::Result<TcpStream> {
     let bound = from.filter(|from| from.is_ipv4() == to.is_ipv4()).and_then(|from| {
         let socket = socket2::Socket::new(Domain::for_address(*to), Type::STREAM, None).ok()?;
@@ -64,10 +65,10 @@ fn dial_from(to: &SocketAddr, from: Option<IpAddr>, time: Duration) -> io::Resul
     }
 }
 
-/// Reads the next reply, and leaves the bytes behind it in `input`.
+/// Reads the next reply, leaving any following bytes in `input`.
 ///
 /// # Errors
-/// If the input fails or ends. `InvalidData` if `Scanner::scan_within` refuses the reply.
+/// On an I/O error or EOF. `InvalidData` if `Scanner::scan_within` rejects the reply.
 pub fn read_reply(input: &mut impl BufRead, most_bytes: usize) -> io::Result<Reply> {
     let (mut bytes, mut scanner) = (Vec::new(), Scanner::default());
     loop {

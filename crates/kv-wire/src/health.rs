@@ -1,5 +1,5 @@
-//! Serves probes and Prometheus with hyper: one GET, HEAD or OPTIONS (as HAProxy sends) per connection. The number of
-//! connections is limited, and so are time and memory for each.
+//! A hyper-based HTTP server for probes and Prometheus. It serves one GET, HEAD or OPTIONS (sent by HAProxy)
+//! per connection. The number of connections is limited, as are the time and memory for each.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,39 +15,39 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
-/// The text format of Prometheus. Probes take it for plain text.
+/// The Prometheus text format, which probes treat as plain text.
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The most connections at a time. For a further one, the oldest is closed, so silent connections
-/// cannot block a probe.
+/// Maximum concurrent connections. At the limit the oldest is closed, so idle connections cannot block a
+/// probe.
 const MOST_CONNECTIONS: usize = 16;
 
-/// The largest request in bytes, including its headers.
+/// Maximum request size in bytes, including headers.
 const MOST_REQUEST: usize = 8 * 1024;
 
-/// The time limit for receiving a request.
+/// Timeout for receiving a request.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 
-/// The time limit for making and sending an answer.
+/// Timeout for producing and sending a response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// The pause after a connection could not be accepted.
+/// Backoff after a failed accept.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long the rest of a refused request is read. Otherwise the other end might not get the answer.
+/// How long to drain a rejected request before closing, so that the peer receives the response.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// The status and the text of an answer.
+/// The status code and body of a response.
 pub type Page = (u16, String);
 
-/// The answer to a probe: 200, or 503 with the problem.
+/// A probe response: 200, or 503 with a description of the problem.
 #[must_use]
 pub fn verdict(problem: Option<String>) -> Page {
     problem.map_or_else(|| (200, "ok\n".to_owned()), |problem| (503, problem + "\n"))
 }
 
-/// Answers requests on `listener` for ever. `answer` gets the path without the query. `warn` gets a line for the log
-/// when connections can no longer be accepted.
+/// Serves requests on `listener` forever. `answer` receives the path without the query string. `warn`
+/// receives a log message when accepting starts to fail.
 pub async fn serve<F: Future<Output = Page> + Send + 'static>(
     listener: TcpListener,
     answer: impl Fn(String) -> F + Clone + Send + Sync + 'static,
@@ -66,13 +66,13 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
                     oldest.abort();
                 }
                 open.push_back(tokio::spawn(converse(stream, answer.clone())));
-                // A request that has arrived is answered before a flood of connections can push it out.
+                // Yield so that a pending request is answered before a connection flood can evict it.
                 yield_now().await;
             }
-            // If there are no more files, accepting fails at once, again and again, until some are free.
+            // When file descriptors run out, accept fails immediately until some are freed, so back off.
             Err(error) => {
                 if !std::mem::replace(&mut failing, true) {
-                    warn(&format!("Cannot take a connection to the health port: {error}; going on to try"));
+                    warn(&format!("Cannot accept a connection on the health port: {error}; retrying"));
                 }
                 sleep(PAUSE).await;
             }
@@ -80,7 +80,8 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
     }
 }
 
-/// Answers one request. Errors only end the connection: hyper has answered a malformed request by then.
+/// Serves one request. Errors just close the connection, because hyper has already responded to a malformed
+/// request.
 async fn converse<F: Future<Output = Page>>(mut stream: TcpStream, answer: impl Fn(String) -> F) {
     let asked = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {

@@ -1,11 +1,11 @@
-//! What node, proxy and operator share on the network. The crate knows nothing of clusters.
+//! Networking code shared by the node, proxy and operator. This crate is not cluster-aware.
 //!
-//! Replies in RESP2 and RESP3 have one parser, [`Token`], which copies nothing. On top of it, [`Scanner`] finds the end of
-//! a reply that arrives in pieces, and [`Value`] is the content of a whole one. [`request`] and [`Command`] write requests.
-//! A server's side of the protocol is in `kv_data::resp`.
+//! [`Token`] is a zero-copy parser for RESP2 and RESP3 replies. On top of it, [`Scanner`] finds the end of a
+//! reply that arrives in pieces, and [`Value`] represents a complete reply. [`request`] and [`Command`]
+//! encode requests. The server side of the protocol is in `kv_data::resp`.
 //!
-//! Each module that uses sockets has a feature of its name: `client` for tasks of tokio, `blocking` for threads, and
-//! `health` for probes and metrics over HTTP.
+//! Each module that uses sockets is behind a feature of the same name: `client` for tokio tasks, `blocking`
+//! for threads, and `health` for HTTP probes and metrics.
 
 #[cfg(feature = "blocking")]
 pub mod blocking;

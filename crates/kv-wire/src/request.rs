@@ -2,10 +2,10 @@
 
 use std::fmt::Display;
 
-/// Room for the header and the line break of a word of less than 1 GB.
+/// Maximum framing overhead for an argument smaller than 1 GB.
 const FRAMING: usize = "$999999999\r\n\r\n".len();
 
-/// A request with these words.
+/// Encodes `words` as a request.
 #[must_use]
 pub fn request(words: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(words.iter().fold(FRAMING, |sum, word| sum + word.len() + FRAMING));
@@ -14,14 +14,14 @@ pub fn request(words: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// A request that is written word by word.
+/// A request builder.
 pub struct Command {
     words: usize,
     text: Vec<u8>,
 }
 
 impl Command {
-    /// A command without arguments. `words` are its name and subcommand.
+    /// Starts a command. `words` is its name and optional subcommand, separated by a space.
     #[must_use]
     pub fn new(words: &str) -> Self {
         let mut command = Self { words: 0, text: Vec::new() };
@@ -34,14 +34,14 @@ impl Command {
         self.bytes(argument.to_string().as_bytes())
     }
 
-    /// Adds an argument of bytes.
+    /// Adds a binary argument.
     pub fn bytes(&mut self, argument: &[u8]) -> &mut Self {
         self.words += 1;
         bulk(&mut self.text, argument);
         self
     }
 
-    /// The whole request.
+    /// Returns the encoded request.
     #[must_use]
     pub fn finish(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(FRAMING + self.text.len());

@@ -1,18 +1,18 @@
-//! Finds the end of a reply that arrives in pieces, in a time that is linear in its length.
+//! Finds the end of a reply that arrives in pieces, in linear time.
 
 use crate::token::{BadReply, Token, count, is_line};
 
 /// The longest status or error that [`Scanner::scan_within`] accepts.
 pub(crate) const MOST_LINE: usize = 64 << 10;
 
-/// How much of an incomplete reply was read. Its size does not depend on the reply's length or depth.
+/// Scan progress for an incomplete reply. Uses constant memory regardless of the reply's length or depth.
 #[derive(Debug, Default)]
 pub struct Scanner {
     /// The offset of the next token.
     at: usize,
-    /// How many values are missing; 0 between two replies.
+    /// Number of values still expected; 0 between replies.
     missing: usize,
-    /// If the next token is an incomplete line: up to where its end was looked for. Otherwise 0.
+    /// If the next token is an incomplete line, the offset already searched for its end. Otherwise 0.
     searched: usize,
 }
 
@@ -57,10 +57,10 @@ impl Scanner {
         Ok(Some(bytes.len() - rest.len()))
     }
 
-    /// Like [`Scanner::scan`], for a server that is not trusted with the reader's memory.
+    /// Like [`Scanner::scan`], but bounds the reply size for an untrusted server.
     ///
     /// # Errors
-    /// Also as soon as the reply is known to be longer than `most_bytes`, or than 64 KiB if it is a status or an error.
+    /// Also fails as soon as the reply is known to exceed `most_bytes`, or 64 KiB for a status or error.
     pub(crate) fn scan_within(&mut self, bytes: &[u8], most_bytes: usize) -> Result<Option<usize>, BadReply> {
         let most = if is_line(bytes) { most_bytes.min(MOST_LINE) } else { most_bytes };
         let length = self.scan(bytes.get(..most).unwrap_or(bytes))?;

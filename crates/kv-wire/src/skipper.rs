@@ -1,4 +1,4 @@
-//! Finds the end of a reply that is too large to keep.
+//! Finds the end of a reply that is too large to buffer.
 
 use crate::token::{BadReply, Token, count, is_line};
 

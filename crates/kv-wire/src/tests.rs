@@ -1,4 +1,4 @@
-//! The parser as its callers see it. Each random case has a seed, which a failure names.
+//! Black-box parser tests. Randomized cases print their seed on failure.
 
 use fastrand::Rng;
 
@@ -19,7 +19,7 @@ const REPLIES: [&str; 12] = [
     "|1\r\n+a\r\n+b\r\n:3\r\n",
 ];
 
-/// Bytes that mean something in the protocol.
+/// Bytes that have a special meaning in RESP.
 const SIGNS: &[u8] = b"-+*$%|>~=!:,(#_0123456789a\r\n\r\n";
 
 /// Appends a random reply, and returns its value.
@@ -51,7 +51,7 @@ fn generate(rng: &mut Rng, depth: usize, out: &mut Vec<u8>) -> Value<'static> {
     value
 }
 
-/// What a scanner finds if the bytes arrive in random pieces.
+/// Scans `bytes` as if they arrived in random pieces.
 fn scan_in_pieces(rng: &mut Rng, bytes: &[u8], most: usize) -> Result<Option<usize>, BadReply> {
     let (mut scanner, mut arrived) = (Scanner::default(), 0);
     loop {
@@ -130,7 +130,7 @@ fn depth_limits_a_value_and_not_the_scanner() {
     }
 }
 
-/// What has arrived is overwritten, so a scanner that read it again would stumble.
+/// Overwrites the bytes already scanned, so that a scanner that reread them would fail.
 #[test]
 fn items_and_long_lines_are_not_read_again() {
     for (start, piece, garbage) in [("*1000\r\n", ":1\r\n", b'?'), ("+", "text", b'\n')] {

@@ -1,12 +1,13 @@
-//! The parser of replies. Source: "RESP protocol spec" of the Redis documentation.
+//! The reply tokenizer. Source: "RESP protocol spec" in the Redis documentation.
 //!
-//! The proxy and scripts read every reply with it. It is inlined so that each caller pays only for what it looks at.
+//! The proxy and scripts parse every reply with it. It is inlined so that each caller pays only for what it
+//! uses.
 
 use std::io;
 
 use BadReply::{Incomplete, Malformed};
 
-/// Why bytes are no reply.
+/// Why the input is not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadReply {
@@ -32,7 +33,7 @@ impl From<BadReply> for io::Error {
 pub enum Token<'a> {
     /// A status, such as `OK`.
     Simple(&'a [u8]),
-    /// An error: a code, and an explanation.
+    /// An error code and message.
     Error(&'a [u8]),
     /// The digits of an integer.
     Integer(&'a [u8]),
@@ -42,31 +43,31 @@ pub enum Token<'a> {
     BigNumber(&'a [u8]),
     /// True or false.
     Boolean(bool),
-    /// The missing string or array of RESP2.
+    /// A RESP2 null bulk string or null array.
     Nil,
-    /// The missing value of RESP3.
+    /// The RESP3 null.
     Null,
-    /// A string of any bytes.
+    /// A binary-safe string.
     Bulk(&'a [u8]),
-    /// A text behind its format, as in `txt:hello`.
+    /// A string with a format prefix, as in `txt:hello`.
     Verbatim(&'a [u8]),
-    /// So many items.
+    /// An array header with its length.
     Array(usize),
-    /// So many members.
+    /// A set header with its length.
     Set(usize),
-    /// So many items of a message that answers no request.
+    /// The header of an out-of-band push message, with its length.
     Push(usize),
-    /// So many pairs.
+    /// A map header with its number of pairs.
     Map(usize),
-    /// So many pairs, and then the value that they describe.
+    /// An attribute header with its number of pairs. The annotated value follows the pairs.
     Attribute(usize),
 }
 
 impl<'a> Token<'a> {
-    /// Takes the first token off `input`.
+    /// Consumes the first token of `input`.
     ///
     /// # Errors
-    /// If the token is incomplete or malformed. `input` then stays as it is.
+    /// If the token is incomplete or malformed, in which case `input` is unchanged.
     #[inline(always)]
     pub fn take(input: &mut &'a [u8]) -> Result<Self, BadReply> {
         let (token, rest) = match *input {
@@ -115,13 +116,13 @@ impl<'a> Token<'a> {
     }
 }
 
-/// Whether the token at the start of `bytes` announces no length, and so ends only with its line.
+/// Whether the token at the start of `bytes` is newline-terminated rather than length-prefixed.
 #[inline]
 pub(crate) fn is_line(bytes: &[u8]) -> bool {
     matches!(bytes, [b'+' | b'-' | b':' | b',' | b'(' | b'#' | b'_', ..])
 }
 
-/// What was read, and the bytes behind it.
+/// A parsed item and the remaining input.
 type Split<'a, T> = Result<(T, &'a [u8]), BadReply>;
 
 #[inline(always)]
@@ -151,7 +152,8 @@ fn aggregate<'a>(bytes: &'a [u8], token: fn(usize) -> Token<'a>) -> Split<'a, To
     count(bytes).map(|(count, rest)| (token(count), rest))
 }
 
-/// A count or a length, and the end of its line. It has at most 18 digits, so twice the number does not overflow.
+/// Parses a count or length and its line ending. Accepts at most 18 digits, so that doubling the number
+/// cannot overflow.
 #[inline(always)]
 pub(crate) fn count(bytes: &[u8]) -> Split<'_, usize> {
     let add = |sum: usize, digit: &u8| sum * 10 + usize::from(digit - b'0');

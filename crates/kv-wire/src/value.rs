@@ -1,23 +1,23 @@
-//! The content of a complete reply.
+//! The parsed form of a complete reply.
 
 use crate::token::{BadReply, Token};
 
-/// The deepest nesting that is read. Replies of commands are far less nested.
+/// Maximum nesting depth, well above that of any command's reply.
 const MOST_DEPTH: usize = 16;
 
-/// The bytes of one whole reply, as a client has received them.
+/// The raw bytes of one complete reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply(pub Vec<u8>);
 
 impl Reply {
-    /// The content: see [`Value::parse`].
+    /// Parses the reply. See [`Value::parse`].
     #[must_use]
     pub fn value(&self) -> Value<'_> {
         Value::parse(&self.0)
     }
 }
 
-/// A reply of either protocol. A map is a list of names and values in turn, as in RESP2.
+/// A RESP2 or RESP3 reply. Maps are flattened to alternating keys and values, as in RESP2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     /// No value.
@@ -26,23 +26,24 @@ pub enum Value<'a> {
     Integer(i64),
     /// A string or a status. Also the text of a double, a big number or a boolean (`t`, `f`).
     Text(&'a [u8]),
-    /// An error: a code, and an explanation.
+    /// An error code and message.
     Error(&'a [u8]),
     /// An array, a set, a map or a push message.
     List(Vec<Self>),
 }
 
 impl<'a> Value<'a> {
-    /// The reply at the start of `bytes`. A damaged reply is a nil; [`Value::take`] tells the two apart.
+    /// Parses the reply at the start of `bytes`. Invalid input yields nil; use [`Value::take`] to detect
+    /// errors.
     #[must_use]
     pub fn parse(mut bytes: &'a [u8]) -> Self {
         Self::take(&mut bytes).unwrap_or(Self::Nil)
     }
 
-    /// Takes the first reply off `input`. Attributes are left out.
+    /// Consumes the first reply of `input`, skipping attributes.
     ///
     /// # Errors
-    /// If the reply is incomplete, malformed, or more than 16 aggregates deep.
+    /// If the reply is incomplete, malformed, or nested more than 16 levels deep.
     pub fn take(input: &mut &'a [u8]) -> Result<Self, BadReply> {
         Self::nested(input, MOST_DEPTH)
     }
@@ -70,7 +71,7 @@ impl<'a> Value<'a> {
         value.ok_or(BadReply::Malformed)
     }
 
-    /// The bytes of a string; none of another value.
+    /// The bytes of a string, or empty for other types.
     pub fn bytes(&self) -> &'a [u8] {
         match self {
             Self::Text(text) => text,
@@ -78,12 +79,12 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A string in UTF-8; empty for another value.
+    /// A string as UTF-8, or empty for other types.
     pub fn text(&self) -> &'a str {
         std::str::from_utf8(self.bytes()).unwrap_or_default()
     }
 
-    /// An integer; `None` for another value.
+    /// The integer value, or `None` for other types.
     pub fn integer(&self) -> Option<i64> {
         match self {
             Self::Integer(number) => Some(*number),
@@ -91,7 +92,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The items of a list; none of another value.
+    /// The items of a list, or empty for other types.
     pub fn items(&self) -> &[Self] {
         match self {
             Self::List(items) => items,
@@ -99,19 +100,19 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// An item of a list, or a nil.
+    /// The list item at `index`, or nil.
     pub fn at(&self, index: usize) -> &Self {
         self.items().get(index).unwrap_or(&Self::Nil)
     }
 
-    /// The value of a name in a map, or a nil.
+    /// The map value for `name`, or nil.
     pub fn get(&self, name: &str) -> &Self {
         let pair = self.items().chunks(2).find(|pair| pair.first().is_some_and(|key| key.text() == name));
         pair.and_then(|pair| pair.get(1)).unwrap_or(&Self::Nil)
     }
 }
 
-/// The value of a line `name:value` in the text of `INFO`.
+/// Looks up a `name:value` field in `INFO` output.
 #[must_use]
 pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))

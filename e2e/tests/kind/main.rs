@@ -1,4 +1,4 @@
-//! Whole clusters on the Kubernetes that `e2e/kind/cluster` makes.
+//! End-to-end tests on the Kubernetes cluster that `e2e/kind/cluster` creates.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod adoption;

@@ -1,7 +1,7 @@
-//! A connection to a server that many tasks can use at once. Replies come in the order of the requests.
+//! A pipelined connection that many tasks can use concurrently. Replies are matched to requests in order.
 //!
-//! An operator has thousands of these connections, so they have no tasks or buffers of their own: a task that waits for
-//! its reply reads for the others as well.
+//! The operator holds thousands of these connections, so they have no background task or permanent buffer.
+//! Instead, whichever task is waiting for a reply also reads on behalf of the others.
 
 mod stream;
 #[cfg(test)]
@@ -23,75 +23,76 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::{Reply, Scanner, Token, request};
 use stream::Stream;
 
-/// How much is read at a time. Short replies fit into one piece.
+/// Read buffer size. Short replies fit in a single read.
 const CHUNK: usize = 4096;
 
 /// The largest buffer that an idle connection keeps. Most replies are shorter.
 const KEPT: usize = 512;
 
-/// How a connection is made.
+/// Connection options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whom to trust, and the name that the server must have; `None` for plaintext.
+    /// The TLS configuration and expected server name, or `None` for plaintext.
     pub tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
-    /// The time limit for connecting, and again for the TLS handshake.
+    /// Timeout for connecting, applied separately to the TLS handshake.
     pub timeout: Duration,
-    /// The longest reply. A longer one ends the connection, so a stranger at the address cannot fill the memory.
+    /// Maximum reply size. A longer reply closes the connection, so that an untrusted server cannot exhaust
+    /// memory.
     pub most_bytes: usize,
 }
 
-/// Why a server did not do what it was asked. After `Refused` and `ReplyTimeout` the connection may still be usable.
+/// Why a connection or request failed. The connection may still be usable after `Refused` and `ReplyTimeout`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No connection could be made.
     #[error(transparent)]
     Connect(io::Error),
-    /// Nothing accepted the connection in time, as with a machine that is gone.
+    /// Connecting timed out, for example because the host is down.
     #[error("no connection in {0:?}")]
     ConnectTimeout(Duration),
     /// The TLS handshake failed.
     #[error("TLS: {0}")]
     Tls(io::Error),
-    /// The connection was accepted and the handshake not answered, as with a process that hangs.
+    /// The TCP connection was accepted but the handshake timed out, for example because the process is hung.
     #[error("no TLS handshake in {0:?}")]
     TlsTimeout(Duration),
-    /// The connection has ended, for this reason. The request may have run.
+    /// The connection was closed, with the reason. The request may have been executed.
     #[error(transparent)]
     Ended(Arc<io::Error>),
     /// The reply did not arrive in time. The request may still run.
     #[error("no answer in {0:?}")]
     ReplyTimeout(Duration),
-    /// The server answered with this error: a code, and an explanation.
+    /// The server returned an error reply.
     #[error("{0}")]
     Refused(String),
 }
 
-/// A connection to a server. A message that answers no request ends it, so it is not for subscriptions.
+/// A connection to a server. An unsolicited message closes it, so it cannot be used for subscriptions.
 pub struct Client {
     stream: Stream,
-    /// Held while a request is written, so that requests do not mix.
+    /// Held while writing a request, so that requests do not interleave.
     turns: Turns<()>,
     inbox: Mutex<Inbox>,
 }
 
 #[derive(Default)]
 struct Inbox {
-    /// The tasks that wait for replies, in the order of their requests.
+    /// The tasks waiting for replies, in request order.
     waiting: VecDeque<oneshot::Sender<Reply>>,
-    /// The reply that has arrived in part.
+    /// A partially received reply.
     rest: Vec<u8>,
     scanner: Scanner,
     most_bytes: usize,
-    /// Why the connection has ended, if it has.
+    /// Why the connection was closed, if it was.
     ended: Option<Arc<io::Error>>,
 }
 
 impl Client {
-    /// Connects to a server, and does not log in.
+    /// Connects to a server without authenticating.
     ///
     /// # Errors
-    /// If connecting or the handshake fails, or takes too long.
+    /// If connecting or the handshake fails or times out.
     pub async fn connect(address: impl ToSocketAddrs, options: Options) -> Result<Self, Error> {
         let Options { tls, timeout: limit, most_bytes } = options;
         let tcp =
@@ -100,7 +101,7 @@ impl Client {
         let stream = match tls {
             None => Stream { tcp, session: None },
             Some((config, name)) => {
-                // On the heap: each of thousands of tasks would keep room for the session all the time.
+                // Boxed so that the TLS session does not inflate the futures of thousands of tasks.
                 let handshake = Box::pin(TlsConnector::from(config).connect(name, tcp));
                 let secured = timeout(limit, handshake).await.map_err(|_| Error::TlsTimeout(limit))?;
                 let (tcp, session) = secured.map_err(Error::Tls)?.into_inner();
@@ -119,19 +120,19 @@ impl Client {
         self.stream.session.is_some()
     }
 
-    /// Logs in.
+    /// Authenticates with AUTH.
     ///
     /// # Errors
-    /// Those of [`Client::call`].
+    /// See [`Client::call`].
     pub async fn log_in(&self, user: &str, password: &[u8], limit: Duration) -> Result<(), Error> {
         self.call(&request(&[b"AUTH", user.as_bytes(), password]), limit).await.map(drop)
     }
 
-    /// Sends one [`request`], and waits for its reply. If the time is over or the future is dropped, the reply is
-    /// discarded, and the connection stays usable, unless the request was written only in part.
+    /// Sends one [`request`] and waits for its reply. On timeout or cancellation the reply is discarded, and
+    /// the connection stays usable unless the request was only partly written.
     ///
     /// # Errors
-    /// If the server refuses, does not answer within `limit`, or the connection has ended.
+    /// If the server returns an error or does not reply within `limit`, or the connection is closed.
     pub async fn call(&self, request: &[u8], limit: Duration) -> Result<Reply, Error> {
         let reply =
             timeout(limit, self.exchange(request)).await.map_err(|_| Error::ReplyTimeout(limit))??;
@@ -141,7 +142,7 @@ impl Client {
         }
     }
 
-    /// Waits until the connection has ended.
+    /// Waits until the connection is closed.
     pub async fn ended(&self) {
         while lock(&self.inbox).ended.is_none() {
             let ready = self.stream.tcp.readable().await;
@@ -167,14 +168,14 @@ impl Client {
             Inbox { ended: Some(why), .. } => return Err(Error::Ended(Arc::clone(why))),
             inbox => inbox.waiting.push_back(sender),
         }
-        // If the future is dropped in the middle of a request, the connection is useless and ends.
+        // Cancellation in the middle of a write leaves a partial request, so the connection must be closed.
         let mut torn = Torn(Some(self));
         self.stream.write_all(request).await.map_err(|error| self.end(error))?;
         torn.0 = None;
         Ok(reply)
     }
 
-    /// Reads everything that has arrived. `ready` says whether the connection can still be read.
+    /// Reads all available data. `ready` is the result of waiting for readability.
     fn receive(&self, mut ready: io::Result<()>) {
         let (mut inbox, mut chunk) = (lock(&self.inbox), [0; CHUNK]);
         while ready.is_ok() && inbox.ended.is_none() {
@@ -195,19 +196,19 @@ impl Client {
     }
 }
 
-/// Ends the connection when it is dropped.
+/// A guard that closes the connection on drop.
 struct Torn<'a>(Option<&'a Client>);
 
 impl Drop for Torn<'_> {
     fn drop(&mut self) {
         if let Some(client) = self.0 {
-            client.end(io::Error::other("a request was given up while it was written"));
+            client.end(io::Error::other("a request was cancelled while it was being written"));
         }
     }
 }
 
 impl Inbox {
-    /// Ends the connection for all tasks that wait. Returns the first reason that was given.
+    /// Marks the connection as closed and fails all waiting tasks. Returns the first recorded reason.
     fn end(&mut self, why: io::Error) -> Arc<io::Error> {
         let why = self.ended.take().unwrap_or_else(|| Arc::new(why));
         *self = Self { ended: Some(Arc::clone(&why)), ..Self::default() };
@@ -218,9 +219,11 @@ impl Inbox {
         self.rest.extend_from_slice(bytes);
         let mut rest = self.rest.as_slice();
         while let Some(length) = self.scanner.scan_within(rest, self.most_bytes)? {
-            let waiting =
-                self.waiting.pop_front().ok_or_else(|| io::Error::other("a reply to no request"))?;
-            // The task may have stopped waiting, and then nobody gets the reply.
+            let waiting = self
+                .waiting
+                .pop_front()
+                .ok_or_else(|| io::Error::other("received a reply without a pending request"))?;
+            // The reply is discarded if the task has stopped waiting.
             let _ = waiting.send(Reply(rest.split_off(..length).unwrap_or_default().to_vec()));
         }
         self.rest.drain(..self.rest.len() - rest.len());
@@ -232,7 +235,7 @@ impl Inbox {
 }
 
 fn closed() -> io::Error {
-    io::Error::new(ErrorKind::UnexpectedEof, "it has closed the connection")
+    io::Error::new(ErrorKind::UnexpectedEof, "the server has closed the connection")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

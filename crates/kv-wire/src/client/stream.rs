@@ -1,4 +1,4 @@
-//! A socket with or without TLS, which several tasks can use at once.
+//! A plaintext or TLS socket that several tasks can use concurrently.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Reads what has arrived; `WouldBlock` if that is nothing.
+    /// Reads the available data, or returns `WouldBlock` if there is none.
     pub fn try_read(&self, room: &mut [u8]) -> io::Result<usize> {
         match &self.session {
             Some(session) => lock(session).read(&mut NonBlocking(&self.tcp), room),
@@ -25,7 +25,7 @@ impl Stream {
         }
     }
 
-    /// Writes until the system has all bytes.
+    /// Writes all of `bytes` to the socket.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() || self.session.as_ref().is_some_and(|session| lock(session).has_unsent()) {
             let written = match &self.session {
@@ -42,11 +42,11 @@ impl Stream {
     }
 }
 
-/// Reads and writes without waiting.
+/// Non-blocking `Read` and `Write` adapter for a tokio socket.
 struct NonBlocking<'a>(&'a TcpStream);
 
 impl Read for NonBlocking<'_> {
-    /// If `room` is not filled, nothing is left to read, and tokio is told so: this saves another call.
+    /// A short read means that the socket is drained, so this clears tokio's readiness to save a system call.
     fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
         let mut length = 0;
         let outcome = self.0.try_io(Interest::READABLE, || {

@@ -11,14 +11,14 @@ use crate::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const PLAIN: Options = Options { tls: None, timeout: PATIENCE, most_bytes: 16 << 20 };
 
-/// A connection, and its other end.
+/// A connected client and the server's socket.
 async fn connected() -> (Client, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::connect(listener.local_addr().unwrap(), PLAIN).await.unwrap();
     (client, listener.accept().await.unwrap().0)
 }
 
-/// Both sides of TLS with a new certificate.
+/// Client and server TLS configurations with a fresh certificate.
 fn tls() -> (Options, TlsAcceptor) {
     let made = rcgen::generate_simple_self_signed(["server".to_owned()]).unwrap();
     let mut roots = RootCertStore::empty();
