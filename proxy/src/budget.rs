@@ -1,11 +1,11 @@
-//! How many bytes of requests and replies the proxy may hold.
+//! The memory budget for buffered requests and replies.
 
 use std::path::Path;
 
 /// The memory that the process needs without any traffic.
 const BASELINE: usize = 16 << 20;
 
-/// The smallest budget that a container limit results in.
+/// The minimum budget, however small the container.
 const MINIMUM: usize = 2 << 20;
 
 /// `maxMemory`, or less if the container's limit requires it. A reply is in memory twice while it moves from the

@@ -1,11 +1,12 @@
-//! Recognises reads that touch few elements whatever the data is, and so are unlikely to have crashed a node.
+//! Recognises reads that touch few elements regardless of the data, and so are unlikely to have crashed a
+//! node.
 
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
 
 use crate::table::{Command, Table};
 
-/// The most elements that a cheap request reads.
+/// Maximum number of elements that a cheap request reads.
 const MAX_ELEMENTS: u64 = 1000;
 
 /// Whether an encoded read, or a transaction of reads, is known to be cheap.
@@ -25,7 +26,7 @@ pub fn is_cheap(table: &Table, mut bytes: &[u8]) -> bool {
     total <= MAX_ELEMENTS
 }
 
-/// An upper bound of the elements that a command reads, if its arguments give one.
+/// An upper bound on the elements that a command reads, if its arguments imply one.
 fn elements(command: &Command, args: Args<'_>) -> Option<u64> {
     let option = |name: &str| (2..args.len()).rfind(|index| args.is(*index, name));
     let number = |index: usize| u64::try_from(args.integer(index).ok()?).ok();
