@@ -89,7 +89,7 @@ impl Worker {
         outcome == Ok(true)
     }
 
-    /// Follows changes of the container's limit, such as an in-place resize of the pod.
+    /// Picks up changes to the container's memory limit, such as an in-place pod resize.
     pub(super) fn refresh_budget(&mut self) {
         let shared = &self.hub.shared;
         if self.hub.index == 0 {
