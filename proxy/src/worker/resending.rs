@@ -7,7 +7,7 @@ use crate::stats::Failure;
 use crate::view::{Node, View};
 use crate::{cost, wire};
 
-/// The nodes to which a read may be sent again.
+/// The nodes on which a read may be retried.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Resend {
     #[default]
@@ -18,9 +18,10 @@ pub(super) enum Resend {
 }
 
 impl Resend {
-    /// The rule for a read that `failed` has received and not answered.
+    /// The retry policy for a read that `failed` received but did not answer.
     ///
-    /// The copies are counted now, because a newly promoted master does not list its replicas until they reconnect.
+    /// The copies are counted now, because a newly promoted master does not list its replicas until they
+    /// reconnect.
     pub fn after_loss(job: &Job, failed: &Node, view: &View) -> Self {
         if job.is_probe_or_wait() || cost::is_cheap(&view.table, &job.request) {
             return Self::Anywhere;
@@ -46,7 +47,7 @@ impl Resend {
     }
 }
 
-/// Fails a read that may not be sent again, and returns its error reply.
+/// Fails a read that must not be retried, and returns its error reply.
 #[cold]
 pub(super) fn refuse(job: &mut Job) -> Vec<u8> {
     job.failure = Failure::Unavailable;
