@@ -1,5 +1,5 @@
-//! Commands on keys in front of Redis, which does not help: scripts on several shards, blocking commands that are sent again, and
-//! eviction while replicas answer the reads.
+//! Key commands against Redis backends, which have no proxy support: multi-shard scripts, retried blocking
+//! commands, and eviction with replica reads.
 
 use crate::support::{Client, Proxy, Server, key_of, until};
 

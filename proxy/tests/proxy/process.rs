@@ -1,4 +1,4 @@
-//! The proxy as a process: its end, its limits, its certificates, and what it tells of itself.
+//! Process-level tests: shutdown, limits, certificates and metrics.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ fn clients_beyond_the_limit_are_told_so_and_hot_keys_are_shown() {
     assert!(proxy.metric("request_duration_seconds_bucket", &["+Inf"]).unwrap() >= 5000.0);
 }
 
-/// A new certificate for 127.0.0.1 in `NAME.crt` and `NAME.key`, and the trust in it.
+/// Writes a new certificate for 127.0.0.1 to `NAME.crt` and `NAME.key`, and returns a client configuration
+/// that trusts it.
 fn certificate(path: &str) -> Arc<ClientConfig> {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
     std::fs::write(format!("{path}.key"), made.signing_key.serialize_pem()).unwrap();
