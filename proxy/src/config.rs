@@ -385,15 +385,15 @@ mod tests {
     #[test]
     fn a_mistake_names_its_setting_and_shows_no_password() {
         for (text, named) in [
-            ("", "nodes: name at least one"),
+            ("", "nodes: specify at least one"),
             ("nodes: ['redis://:secret@a:1']", "HOST:PORT"),
             ("nodes: [a:1]\nlogin: {password: secret}\nthread: 2", "thread"),
             ("nodes: [a:1]\ntransactionsAcrossShards: Allow", "Split"),
-            ("nodes: [a:1]\nmaxWait: 10", "no duration"),
-            ("nodes: [a:1]\nmaxWait: -1s", "no duration"),
+            ("nodes: [a:1]\nmaxWait: 10", "not a duration"),
+            ("nodes: [a:1]\nmaxWait: -1s", "not a duration"),
             ("nodes: [a:1]\nreads: {maxStaleness: 1ms}", "reads.maxStaleness"),
-            ("nodes: [a:1]\nmaxMemory: 99999999999999999Gi", "no size"),
-            ("nodes: [a:1]\ntls: {certFile: a}", "tls: give certFile and keyFile"),
+            ("nodes: [a:1]\nmaxMemory: 99999999999999999Gi", "not a size"),
+            ("nodes: [a:1]\ntls: {certFile: a}", "tls: set either certFile and keyFile"),
             ("nodes: [a:1]\nlogin: {passwordFile: /no/such/file}", "/no/such/file"),
         ] {
             let error = load(text).unwrap_err();

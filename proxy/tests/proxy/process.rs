@@ -23,7 +23,7 @@ fn sigterm_lets_open_requests_and_transactions_finish() {
 
     proxy.process.signal(Signal::TERM);
     assert_eq!([idle.next(), blocked.next()], ["closed", "closed"]);
-    assert_eq!(proxy.http("/readyz"), "the proxy was asked to end\n");
+    assert_eq!(proxy.http("/readyz"), "the proxy is shutting down\n");
     assert!(std::net::TcpStream::connect(("127.0.0.1", proxy.port)).is_err());
     server.client().expect("CLIENT UNPAUSE", "OK");
     assert_eq!([slow.next(), slow.next()], ["1", "closed"]);
@@ -121,7 +121,7 @@ fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
     let (mut client, value) = (connect(&trust), "x".repeat(5 << 20));
     client.expect(&format!("SET large {value}"), "OK");
     assert!(client.ask("GET large") == value);
-    proxy.client().expect("PING", "-ERR this port takes only TLS");
+    proxy.client().expect("PING", "-ERR this port accepts only TLS");
 
     let renewed = certificate(&own);
     until("the new certificate is served", || connect(&renewed).ask("PING") == "PONG");
