@@ -1,6 +1,6 @@
 // Assesses the health of clusters, shards and nodes: severity, cause and remedy.
 
-/** Remedies for Degraded reasons whose message may not include one (docs/troubleshooting.md).
+/** Remedies for Degraded reasons whose message may not include one (docs/operating/troubleshooting.md).
  * @type {[reasons: string, remedy: string][]} */
 const REMEDIES = [
   [
@@ -12,7 +12,7 @@ const REMEDIES = [
   ["NodesApart", "Check the network between these nodes."],
   [
     "NoQuorum NoCandidate",
-    "Bring the listed nodes back. If they are permanently lost, force a recovery (docs/failover.md).",
+    "Bring the listed nodes back. If they are permanently lost, force a recovery (docs/operating/recovery.md).",
   ],
   ["VolumesLost", "Restore the volumes, or let the shard start empty with `start-empty`."],
   ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],

@@ -1,4 +1,4 @@
-// Types sent by the dashboard server (operator/src/cli/dashboard). docs/spec.md describes the parts that come from the status.
+// Types sent by the dashboard server (operator/src/cli/dashboard). docs/reference/spec.md describes the parts that come from the status.
 
 interface Condition {
   type: string;

@@ -82,12 +82,12 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     assert!(
         reply.contains("non local key")
             && reply.contains("the same hash tag")
-            && reply.ends_with("earlier writes stay"),
+            && reply.ends_with("earlier writes were not rolled back"),
         "{reply}"
     );
     assert_eq!(ask(client, "MGET a b c"), "[2 2 3]");
     let reply = ask(client, "EVAL \"return redis.call('set', KEYS[1], 1)\" 2 '' a");
-    assert!(reply.contains("the empty key is in another slot"), "{reply}");
+    assert!(reply.contains("the empty key is in a different slot"), "{reply}");
     assert_eq!(ask(client, "EVAL \"return redis.call('cluster', 'keyslot', 'a')\" 1 a"), "15495");
 
     // The hash tags map to the three shards. The script does not declare its key.

@@ -126,7 +126,7 @@ fn a_place_where_no_client_could_come_is_refused_with_what_to_do() {
     for (args, text) in [
         (&["--port", "0"][..], "neither tls-port nor unixsocket is set"),
         // This address is reserved for documentation, so no host has it.
-        (&["--port", "1", "--bind", "192.0.2.1"], "this machine has no such address"),
+        (&["--port", "1", "--bind", "192.0.2.1"], "this host has no such address"),
         (&["--port", &port, "--bind", "127.0.0.1"], "another process uses the port"),
         (&["--port", &port, "--bind", "localhost"], "another process uses the port"),
     ] {

@@ -90,7 +90,7 @@ fn a_command_replies_no_more_than_a_script_can_hold() {
     let many = "redis.call('SET', 'long', string.rep('x', 2^24)) local keys = {} \
         for i = 1, 5000 do keys[i] = 'long' end return redis.call('MGET', unpack(keys))";
     let error = told(&node, many).unwrap();
-    assert!(error.contains("larger than scripts"), "{error}");
+    assert!(error.contains("larger than the limit for scripts"), "{error}");
 }
 
 #[test]

@@ -113,7 +113,7 @@ shard 0: a-0-0 -> a-0-1, epoch 1 -> 18
   2026-01-01T00:00:00.250Z    +250 ms  accepted
   2026-01-01T00:00:00.412Z    +412 ms  new master accepts writes
   writes were paused or rejected for at most 412ms
-  at least 37 bytes of the stream lost, as far as is known
+  at least 37 bytes of the replication stream lost
   CANDIDATE   OFFSET   WRITTEN UNDER   DATA   PROMISED
   a-0-1       90       epoch 1         Live   yes";
         assert_eq!(text(&receipt).join("\n"), expected);

@@ -115,7 +115,7 @@ impl Server {
             }
         };
         let Some(client) = self.clients.get_mut(key) else {
-            return CommandError::text("ERR the client is gone");
+            return CommandError::text("ERR the client has disconnected");
         };
         let (context, command) = match moment {
             Moment::Request if client.open_transaction().is_some() => (Context::Transaction, spec.full_name),
