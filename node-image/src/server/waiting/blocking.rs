@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
-use crate::keyspace::{At, ValueRef};
+use crate::keyspace::At;
 use crate::server::execution::run::Origin;
 use crate::server::gate::admission::{Verdict, cluster_down};
 use crate::server::gate::rights::Moment;
 use crate::server::{Blocked, Client, ClientKey, Clock, Server};
+use crate::value::ValueRef;
 
 /// Memory overhead of a queue entry, excluding key names and arguments.
 const ENTRY_OVERHEAD: usize = 128;
