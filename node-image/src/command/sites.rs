@@ -10,7 +10,7 @@ use zstd::bulk::Compressor;
 use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
 use super::{Args, CommandError, CommandResult};
-use crate::persist::rdb::dump::dump_libraries;
+use crate::persist::rdb::payload::dump_libraries;
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.

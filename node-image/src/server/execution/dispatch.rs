@@ -1,6 +1,6 @@
 //! Dispatches requests that pass the admission checks.
 
-use kv_data::command::bloom_info::Form;
+use kv_data::types::bloom::info::Form;
 
 use super::run::{Origin, unheard};
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};

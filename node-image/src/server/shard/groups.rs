@@ -165,7 +165,7 @@ impl Server {
         let (present, Count { groups, keys, .. }) = (self.keyspace.groups(), &mut running.count);
         while running.db < self.keyspace.databases() && began.elapsed() < SLICE {
             let at = At { db: running.db, now: self.clock.unix_ms };
-            running.cursor = self.keyspace.scan(at, running.cursor, BATCH, |entry| {
+            running.cursor = self.keyspace.scan_entries(at, running.cursor, BATCH, |entry| {
                 // A source that already uses these groups sends keys that hash outside this shard until the
                 // groups take effect.
                 let is_awaited = || config.source.is_some() && config.slots.contains(groups.slot(entry.key));

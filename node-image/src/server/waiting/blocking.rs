@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
-use crate::keyspace::At;
+use crate::keyspace::{At, Stored};
 use crate::server::execution::run::Origin;
 use crate::server::gate::admission::{Verdict, cluster_down};
 use crate::server::gate::rights::Moment;
@@ -173,7 +173,7 @@ impl Server {
             served = serial;
             // A command that needs an unreadable value gets the error when it runs.
             let is_unreadable = self.is_tiered() && self.keyspace.load_value(at, &arrival.1).is_err();
-            let value = self.keyspace.peek(at, &arrival.1).map(|entry| entry.value);
+            let value = self.keyspace.peek_entry(at, &arrival.1).map(|entry| entry.value);
             if value.is_none() && self.waits.queues.keys.get(arrival).is_none_or(|queue| queue.need_key == 0)
             {
                 return;
@@ -183,9 +183,9 @@ impl Server {
                 continue;
             };
             let Some(session) = &mut client.session else { continue };
-            if let Some(waiting) =
-                session.waiting.take_if(|waiting| is_unreadable || waiting.concerns(&arrival.1, value))
-            {
+            if let Some(waiting) = session.waiting.take_if(|waiting| {
+                is_unreadable || waiting.concerns(&arrival.1, value.and_then(Stored::resident))
+            }) {
                 self.run_again(key, waiting, &arrival.1);
             }
         }
