@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use crate::command::{Args, CommandError, change_libraries};
-use crate::persist::rdb::SITE_RECORD;
 use crate::script::{Functions, Text};
 use crate::server::{Cause, ClientKey, Server};
 use crate::{notice, warning};
@@ -36,12 +35,10 @@ impl Server {
         }
     }
 
-    /// Replaces all libraries with those from a snapshot. Also restores the site record, which is stored
-    /// alongside them.
+    /// Replaces all libraries with those from a snapshot.
     pub(in crate::server) fn take_libraries(&mut self, texts: &[Text]) {
         self.functions = Functions::default();
-        self.take_site_record(texts);
-        for text in texts.iter().filter(|text| !text.starts_with(SITE_RECORD)) {
+        for text in texts {
             if let Err(error) = self.functions.load(Text::clone(text), false, None) {
                 self.note_left_out("A function library in a snapshot", &error.to_string());
             }

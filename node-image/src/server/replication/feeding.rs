@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kv_core::directive::OutputLimit;
 use smallvec::SmallVec;
 
-use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, libraries_alone};
+use crate::replication::{Feed, FeedState, Progress, ResyncVerdict, SentFile, SyncJob, keyless_snapshot};
 use crate::server::{ClientKey, Kind, Server};
 use crate::{notice, warning};
 
@@ -74,8 +74,10 @@ impl Server {
             _ if feed.libraries_only || feed.stream_only => {
                 let with_libraries = feed.libraries_only;
                 let mut aux = self.snapshot_aux();
-                aux.functions.retain(|_| with_libraries);
-                let snapshot = libraries_alone(&aux);
+                if !with_libraries {
+                    (aux.functions, aux.site_record) = (Vec::new(), None);
+                }
+                let snapshot = keyless_snapshot(&aux);
                 if self.replication.link.is_none() {
                     self.log.set_stream_db(None); // tools that read the stream ignore the snapshot
                 }
@@ -333,14 +335,14 @@ impl Server {
             self.announce_snapshot(key, FeedState::Snapshot, &format!("$EOF:{mark}\r\n"));
         }
         let aux = self.snapshot_aux();
-        self.replication.sync_job = Some(SyncJob::stream(&mut self.keyspace, &aux, sinks, mark));
+        self.replication.sync_job = Some(SyncJob::diskless(&mut self.keyspace, &aux, sinks, mark));
     }
 
     /// Starts a disk-based snapshot.
     fn begin_file(&mut self, sinks: Vec<ClientKey>) {
         let (aux, options) = (self.snapshot_aux(), self.save_options());
         let path = self.config.dir().join("replicas.rdb");
-        match SyncJob::file(&mut self.keyspace, &aux, &path, options) {
+        match SyncJob::disk_based(&mut self.keyspace, &aux, &path, options) {
             Ok(mut job) => {
                 for &key in &sinks {
                     self.announce_snapshot(key, FeedState::Saving, "");

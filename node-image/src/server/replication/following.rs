@@ -141,7 +141,7 @@ impl Server {
         }
         let (generation, target) = (link.generation, self.attach_target(link));
         let mailbox = self.mailbox();
-        let started = Attach::start_into(target, self.blank(), move |outcome| {
+        let started = Attach::start_into(target, self.blank(), Default::default(), move |outcome| {
             mailbox.send(Event::Attached(generation, outcome))
         });
         let Some(link) = &mut self.replication.link else { return };
@@ -284,10 +284,15 @@ impl Server {
                 functions,
                 previous,
             } => {
+                let site_record = match &link.stage {
+                    Stage::Attaching(attach) | Stage::Syncing(attach) => attach.site_record(),
+                    _ => None,
+                };
                 // An external source's epochs belong to a different cluster.
                 let write_epoch = if self.replication.adoption.is_some() { Epoch(0) } else { write_epoch };
                 self.note_discarded(self.log.history().beyond(&replid, offset, previous.as_ref()));
                 self.take_libraries(&functions);
+                self.take_site_record(site_record.as_deref());
                 self.load_snapshot(*keyspace, replid, offset, stream_db, write_epoch);
                 self.routing.set_data(DataState::Live);
                 self.stream_from(stream, leftover);

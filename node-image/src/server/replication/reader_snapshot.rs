@@ -10,7 +10,7 @@ use kv_core::slot::SlotSet;
 use super::reader::Purpose;
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
-use crate::persist::rdb::Aux;
+use crate::persist::rdb::AuxFields;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::{notice, warning};
@@ -109,8 +109,8 @@ impl Server {
         self.log.record();
         // Omit the site record, which is of no use to the other clusters that load this data.
         let (id, aux) =
-            (random_hex(&mut self.random), Aux { functions: self.functions.texts(), ..self.snapshot_aux() });
-        let job = SyncJob::stream(&mut self.keyspace, &aux, Vec::new(), String::new());
+            (random_hex(&mut self.random), AuxFields { site_record: None, ..self.snapshot_aux() });
+        let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new());
         slots.into_iter().for_each(|slots| job.restrict(slots));
         let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
         self.replication.reader_snapshot =

@@ -139,9 +139,9 @@ impl Server {
         }
     }
 
-    /// Replaces the record with the one found among a snapshot's `texts`.
-    pub(in crate::server) fn take_site_record(&mut self, texts: &[Text]) {
-        let record = texts.iter().find_map(|text| self.read_site_text(text));
+    /// Replaces the record with the one from a snapshot.
+    pub(in crate::server) fn take_site_record(&mut self, text: Option<&[u8]>) {
+        let record = text.and_then(|text| self.read_site_text(text));
         self.replication.site.set(record.flatten());
     }
 

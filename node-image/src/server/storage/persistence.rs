@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use crate::config::Config;
-use crate::persist::rdb::{Aux, Format};
+use crate::persist::rdb::{AuxFields, Format};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::server::{Clock, Server};
 use crate::{notice, warning};
@@ -179,8 +179,8 @@ fn save_options(config: &Config, sync_often: &str) -> SaveOptions {
 
 impl Server {
     /// The auxiliary fields of a snapshot.
-    pub(in crate::server) fn snapshot_aux(&self) -> Aux {
-        Aux {
+    pub(in crate::server) fn snapshot_aux(&self) -> AuxFields {
+        AuxFields {
             redis_ver: Some(kv_core::REDIS_VERSION.to_owned()),
             ctime: i64::try_from(self.clock.unix_ms / 1000).ok(),
             used_mem: Some(self.keyspace.data_bytes() as u64),
@@ -190,8 +190,9 @@ impl Server {
             repl_offset: Some(self.log.offset()),
             repl_stream_db: self.stream_db().and_then(|db| u32::try_from(db).ok()),
             write_epoch: self.routing.is_managed().then(|| self.routing.write_epoch()),
-            functions: self.functions.texts().into_iter().chain(self.site_text()).collect(),
-            ..Aux::default()
+            functions: self.functions.texts(),
+            site_record: self.site_text(),
+            ..AuxFields::default()
         }
     }
 
@@ -222,7 +223,7 @@ impl Server {
         self.note_snapshot_begin();
         self.storage.persistence.saves.begin(Instant::now());
         let (aux, options) = (self.snapshot_aux(), self.save_options());
-        let outcome = save::save_now(&self.keyspace, &self.storage.persistence.dump, &aux, options);
+        let outcome = save::save_blocking(&self.keyspace, &self.storage.persistence.dump, &aux, options);
         self.note_save(&outcome.as_ref().copied());
         outcome
     }
@@ -278,7 +279,7 @@ impl Server {
         }
         self.storage.persistence.saves.begin(self.clock.instant);
         let (aux, options) = (self.snapshot_aux(), self.save_options());
-        match save::start_bgsave(&mut self.keyspace, &self.storage.persistence.dump, &aux, options) {
+        match save::save_in_background(&mut self.keyspace, &self.storage.persistence.dump, &aux, options) {
             Ok(job) => {
                 notice!("Background saving started");
                 self.note_snapshot_begin();
