@@ -6,7 +6,6 @@
 
 pub mod acl;
 pub mod bus;
-mod cgroups;
 pub mod command;
 pub mod config;
 pub mod courier;

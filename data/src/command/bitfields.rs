@@ -216,7 +216,9 @@ fn bitfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.check_length(end)?;
     let (at, key) = (ctx.at(), args.at(1));
     // As in Redis, the string grows up to the last bit that might be written, even if no number fits.
-    let grows = ctx.keyspace.read_str(at, key)?.map_or(0, <[u8]>::len) < end;
+    let added = end.saturating_sub(ctx.keyspace.read_str(at, key)?.map_or(0, <[u8]>::len));
+    ctx.reply.ensure(added)?;
+    let grows = added > 0;
     let mut changes = 0;
     let results: Vec<_> = ctx.keyspace.update_str(at, key, |text| {
         if grows {

@@ -56,6 +56,7 @@ fn setbit(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let bytes = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
     let (before, byte, grows) =
         (bit_at(bytes, offset), bytes.get(offset / 8).copied(), bytes.len() <= offset / 8);
+    ctx.reply.ensure((offset / 8).saturating_sub(bytes.len()))?;
     if grows || before != on {
         let mask = 0x80 >> (offset % 8);
         let byte = byte.unwrap_or(0);
@@ -169,7 +170,10 @@ fn bitpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let longest = args.from(3).iter().map(|key| ctx.value_bytes(key)).max().unwrap_or(0);
     if ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|word| args.is(1, word)) {
+        // The result is also copied into the replication stream.
+        ctx.reply.ensure(4 * longest)?;
         return compare_bits(ctx, args);
     }
     let not = args.is(1, "NOT");
@@ -185,6 +189,7 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if not && args.len() != 4 {
         return Err(CommandError::text("ERR BITOP NOT must be called with a single source key."));
     }
+    ctx.reply.ensure(2 * longest)?;
     let at = ctx.at();
     let mut result = ctx.keyspace.read_str(at, args.at(3))?.unwrap_or_default().to_vec();
     for key in args.from(4) {

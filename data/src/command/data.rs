@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::{Args, CommandError, CommandResult, Ctx, Event, Wait};
 use crate::keyspace::{At, Collection, WrongType};
+use crate::resp::Shortfall;
 
 impl From<WrongType> for CommandError {
     fn from(_: WrongType) -> Self {
@@ -11,7 +12,19 @@ impl From<WrongType> for CommandError {
     }
 }
 
+impl From<Shortfall> for CommandError {
+    #[cold]
+    fn from(shortfall: Shortfall) -> Self {
+        Self::text(shortfall.to_string())
+    }
+}
+
 impl Ctx<'_> {
+    /// The memory that the value of a key takes; 0 if the key does not exist.
+    pub(super) fn value_bytes(&self, key: &[u8]) -> usize {
+        self.keyspace.peek(self.at(), key).map_or(0, |entry| entry.value.memory())
+    }
+
     /// The database and the time of the command.
     pub(super) fn at(&self) -> At {
         At { db: self.db, now: self.now }

@@ -27,6 +27,8 @@ crate::commands! { DataHandler, Generic;
 
 fn dump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, dialect) = (ctx.at(), ctx.keyspace.dialect());
+    // The payload is built first, and then copied into the reply.
+    ctx.reply.ensure(2 * ctx.value_bytes(args.at(1)))?;
     let payload = ctx.keyspace.use_key(at, args.at(1)).map(|entry| dump::dump_in(dialect, entry.value));
     ctx.reply.bulk_or_nil(payload.as_deref());
     Ok(())

@@ -284,6 +284,8 @@ fn hgetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         time.as_ref().is_ok_and(|time| time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)));
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     let time = time?;
+    let values = fields.iter().filter_map(|field| hash?.get(field));
+    ctx.reply.ensure(values.map(|value| value.len()).sum())?;
     let (mut chosen, mut seen) = (Words::new(), BTreeSet::new());
     ctx.reply.array(fields.len());
     for field in fields {

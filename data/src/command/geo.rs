@@ -5,11 +5,11 @@ use arrayvec::ArrayString;
 use super::decimal::trimmed;
 use super::geohash::{Place, Shape, scores_within};
 use super::polygon::Polygon;
-use super::zranges::{Members, store_members};
+use super::zranges::{Members, copy_members, store_members};
 use super::zsets::zadd;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 use crate::keyspace::value::{Text, ZSet};
-use crate::resp::{Protocol, Reply, format_float};
+use crate::resp::{Meter, Protocol, Reply, format_float};
 
 crate::commands! { DataHandler, Geo;
     "geoadd" -5 [WRITE DENYOOM LAST_MEMBER RANKED] => geoadd, keys: FIRST [Value(RW UPDATE)], acl: [GEO],
@@ -376,15 +376,15 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the members found, in the requested order.
-    fn run<'s>(&self, set: &'s ZSet) -> Vec<Found<'s>> {
+    fn run<'s>(&self, set: &'s ZSet, meter: &mut Meter) -> Vec<Found<'s>> {
         match (&self.polygon, self.centre, self.shape) {
             (Some(polygon), ..) => {
                 let centre = polygon.centre();
                 let reach = |place| polygon.contains(place).then(|| centre.distance(place));
-                self.find(set, scores_within(polygon.bounds(), centre), reach)
+                self.find(set, scores_within(polygon.bounds(), centre), reach, meter)
             }
             (None, Some(Centre::Given(centre) | Centre::Member(Some(centre))), Some(shape)) => {
-                self.find(set, shape.scores(centre), shape.reach(centre))
+                self.find(set, shape.scores(centre), shape.reach(centre), meter)
             }
             _ => Vec::new(),
         }
@@ -396,6 +396,7 @@ impl<'a> Query<'a> {
         set: &'s ZSet,
         scores: Vec<(f64, f64)>,
         reach: impl Fn(Place) -> Option<f64>,
+        meter: &mut Meter,
     ) -> Vec<Found<'s>> {
         let enough = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
         let test = |score| {
@@ -407,7 +408,7 @@ impl<'a> Query<'a> {
             if found.len() < enough {
                 set.search(from..to, test, |(score, place, distance), member| {
                     found.push(Found { member, score, place, distance });
-                    found.len() < enough
+                    found.len() < enough && meter.add(size_of::<Found<'_>>()).is_ok()
                 });
             }
         }
@@ -459,14 +460,18 @@ fn search(ctx: &mut Ctx<'_>, args: Args<'_>, form: Form) -> CommandResult {
     let at = ctx.at();
     let set = ctx.keyspace.read::<ZSet>(at, key)?;
     let query = Query::parse(args, form, set)?;
-    let found = set.map_or_else(Vec::new, |set| query.run(set));
+    let mut meter = ctx.reply.meter();
+    let found = set.map_or_else(Vec::new, |set| query.run(set, &mut meter));
+    meter.status()?;
     let Some(target) = query.store else {
+        // `GEORADIUS` counts as a write even without `STORE`.
+        ctx.reply.allow_refusal();
         query.reply(&mut ctx.reply, &found);
         return Ok(());
     };
     let score =
         |found: &Found<'_>| if query.store_distances { found.distance / query.unit } else { found.score };
-    let members: Members = found.iter().map(|found| (score(found), found.member.into())).collect();
+    let members: Members = copy_members(&ctx.reply, found.iter().map(|found| (score(found), found.member)))?;
     let event = if form == Form::SearchStore { "geosearchstore" } else { "georadiusstore" };
     store_members(ctx, target, event, &members)?;
     // A Redis knows no polygons.

@@ -183,6 +183,8 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let fields = counted_fields(args, 2, 1)?;
     ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), fields.iter().copied());
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
+    let values = fields.iter().filter_map(|field| hash?.get(field));
+    ctx.reply.ensure(values.map(|value| value.len()).sum())?;
     // A field that is named again is gone by then.
     let mut seen = HashSet::new();
     ctx.reply.array(fields.len());
@@ -291,7 +293,9 @@ fn hrandfield(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let (count, with_values) = sample::count_with(args, "WITHVALUES")?;
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
-    let picked = sample::pick(ctx.random, hash.map_or(0, Unexpired::count), count);
+    let len = hash.map_or(0, Unexpired::count);
+    sample::ensure::<[Text<'_>; 2]>(&ctx.reply, len, count)?;
+    let picked = sample::pick(ctx.random, len, count);
     let paired = with_values && ctx.reply.protocol() == Protocol::Resp3;
     ctx.reply.array(if with_values && !paired { picked.len() * 2 } else { picked.len() });
     for (field, value) in hash.map(|hash| hash.pick(&picked)).unwrap_or_default() {
@@ -314,12 +318,17 @@ fn hscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let options = ScanOptions::parse(args, 2, Own::Bare("NOVALUES"))?;
     let mut items: Vec<Box<[u8]>> = Vec::new();
+    let mut meter = ctx.reply.meter();
     let next = hash.scan(cursor, options.count, |field, value| {
-        if options.shows(field) {
+        if options.shows(field)
+            && meter.element(field).is_ok()
+            && (options.bare || meter.element(value).is_ok())
+        {
             items.push(field.into());
             items.extend((!options.bare).then(|| value.into()));
         }
     });
+    meter.status()?;
     ctx.reply_scan(next, &items);
     Ok(())
 }

@@ -193,6 +193,9 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let at = ctx.at();
     ctx.notify_if_missing(from);
+    // The copy of a collection that is stored on disk in chunks does not load them.
+    let in_memory = ctx.keyspace.peek(at, from).filter(|entry| entry.value.parted().is_none());
+    ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
     let source = ctx.keyspace.find(at, from).map(|entry| (entry.value.to_value(), entry.expire_at));
     let Some((value, expire_at)) = source.filter(|_| replace || ctx.keyspace.find(target, to).is_none())
     else {

@@ -151,6 +151,7 @@ fn reply_matches(reply: &mut Reply<'_>, lengths: &Lengths<'_>, options: Options)
 
 fn lcs(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
+    ctx.reply.ensure(ctx.value_bytes(args.at(1)) + ctx.value_bytes(args.at(2)))?;
     let texts = [1, 2]
         .map(|index| ctx.keyspace.read_str(at, args.at(index)).map(|text| text.unwrap_or_default().to_vec()));
     let [Ok(a), Ok(b)] = texts else {
@@ -162,6 +163,8 @@ fn lcs(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         let text = "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
         return Err(CommandError::text(text));
     }
+    let two_rows = 2 * (b.len() + 1) * size_of::<u32>();
+    ctx.reply.ensure(if options.length { two_rows } else { memory.saturating_add(two_rows) })?;
     if options.length {
         ctx.reply.integer(length(&a, &b).into());
         return Ok(());

@@ -8,6 +8,7 @@ use super::row::Words;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::value::{End, List};
 use crate::keyspace::{Collection, ValueRef};
+use crate::resp::element_bytes;
 
 crate::commands! { DataHandler, List;
     "lpush" -3 [WRITE DENYOOM FAST] => |ctx, args| push(ctx, args, End::Left, true),
@@ -133,6 +134,26 @@ fn push(ctx: &mut Ctx<'_>, args: Args<'_>, end: End, create: bool) -> CommandRes
     Ok(())
 }
 
+/// Checks that there is memory to take `count` elements from one end of a list, and to reply with them.
+fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResult {
+    let Some(list) = ctx.keyspace.peek_as::<List>(ctx.at(), key)? else { return Ok(()) };
+    let (len, count) = (list.len(), count.min(list.len()));
+    let bytes = match list.parted() {
+        // Measuring the elements would load them from disk.
+        Some(parted) => count * (parted.bytes() / len.max(1) + element_bytes(&[])),
+        None => {
+            let (mut bytes, mut seen) = (0, 0);
+            list.search(end, |item| {
+                bytes += element_bytes(item);
+                seen += 1;
+                seen < count
+            });
+            bytes
+        }
+    };
+    Ok(ctx.reply.ensure(2 * bytes)?)
+}
+
 /// Removes up to `count` elements. Returns `None` if there is no list.
 fn take(
     ctx: &mut Ctx<'_>,
@@ -144,6 +165,7 @@ fn take(
     if count == 0 {
         return Ok(ctx.keyspace.read::<List>(at, key)?.map(|_| Vec::new()));
     }
+    ensure_pop(ctx, key, end, count)?;
     let items = ctx.keyspace.modify(at, key, |list: &mut List| {
         let count = count.min(list.len());
         (0..count).map_while(|_| list.pop(end)).collect::<Vec<_>>()
@@ -157,6 +179,7 @@ fn pop(ctx: &mut Ctx<'_>, args: Args<'_>, end: End) -> CommandResult {
         return Err(CommandError::Arity(String::from_utf8_lossy(args.at(0)).to_ascii_lowercase()));
     }
     if args.len() == 2 {
+        ensure_pop(ctx, args.at(1), end, 1)?;
         let item = ctx.keyspace.modify(ctx.at(), args.at(1), |list: &mut List| list.pop(end))?.flatten();
         ctx.changed(args.at(1), popped(end), usize::from(item.is_some()));
         ctx.reply.bulk_or_nil(item.as_deref());
@@ -372,6 +395,7 @@ fn shift(ctx: &mut Ctx<'_>, args: Args<'_>, from_end: End, to_end: End) -> Resul
         ctx.reply.nil();
         return Ok(false);
     }
+    ensure_pop(ctx, from, from_end, 1)?;
     let item = if from == to {
         ctx.keyspace.modify(at, from, |list: &mut List| {
             let item = list.pop(from_end)?;

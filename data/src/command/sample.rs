@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::data::negatable;
 use super::{Args, CommandError};
+use crate::resp::{Reply, Shortfall};
 
 /// The most elements that a negative count may ask for. The size of the value does not limit such a reply.
 const REPEATS_MAX: i64 = 1 << 24;
@@ -24,6 +25,15 @@ pub(super) fn count_with(args: Args<'_>, option: &str) -> Result<(i64, bool), Co
         (count, true) if count > i64::MAX / 2 => Err(CommandError::text("ERR value is out of range")),
         asked => Ok(asked),
     }
+}
+
+/// Checks that there is memory to pick `count` of `len` elements, each of which is referenced by a `T`.
+pub(super) fn ensure<T>(reply: &Reply<'_>, len: usize, count: i64) -> Result<(), Shortfall> {
+    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let picked = if count < 0 && len > 0 { wanted } else { wanted.min(len) };
+    // A large sample is taken from a list of all elements. Both lists may be copied as they grow.
+    let listed = len.min(picked * 8);
+    reply.ensure(picked * size_of::<usize>() + 2 * (picked + listed) * size_of::<T>())
 }
 
 /// Random positions below `len`, in the number and kind that `count` asks for.

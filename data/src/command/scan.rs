@@ -125,13 +125,14 @@ fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = ScanOptions::parse(args, 1, Own::Type)?;
     let (mut keys, mut count) = (Vec::with_capacity(1024), 0);
     let mut shown = Reply::new(&mut keys, ctx.reply.protocol());
+    let mut meter = ctx.reply.meter();
     let mut expired: Vec<Box<[u8]>> = Vec::new();
     let (at, now) = (ctx.at(), expiry_clock(ctx));
     let next =
         ctx.keyspace.scan_across_changes(At { now: 0, ..at }, options.cursor, options.count, |entry| {
             let of_type =
                 options.type_name.is_none_or(|name| name.eq_ignore_ascii_case(entry.type_name().as_bytes()));
-            if of_type && options.shows(entry.key) {
+            if of_type && options.shows(entry.key) && meter.element(entry.key).is_ok() {
                 if entry.is_expired(now) {
                     return expired.push(entry.key.into());
                 }
@@ -139,6 +140,7 @@ fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
                 count += 1;
             }
         });
+    meter.status()?;
     expired.iter().for_each(|key| ctx.keyspace.expire_if_due(at, key));
     ctx.begin_scan_reply(next);
     ctx.reply.array(count);
@@ -149,7 +151,8 @@ fn scan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn keys(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let pattern = args.at(1);
     let names = ctx.keyspace.entries(ctx.at()).map(|entry| entry.key);
-    let found: Vec<&[u8]> = names.filter(|name| pattern == b"*" || glob_match(pattern, name)).collect();
+    let found =
+        ctx.reply.meter().collect(names.filter(|name| pattern == b"*" || glob_match(pattern, name)))?;
     ctx.reply.strings(&found);
     Ok(())
 }

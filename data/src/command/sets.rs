@@ -6,7 +6,8 @@ use super::sample;
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::value::{Collection, Kind, Set, Text};
-use crate::keyspace::{At, Expire, Keyspace, WrongType};
+use crate::keyspace::{At, Expire, Keyspace, ValueRef, WrongType};
+use crate::resp::{Meter, Shortfall, element_bytes};
 
 crate::commands! { DataHandler, Set;
     "sadd" -3 [WRITE DENYOOM FAST MEMBER] => sadd, keys: FIRST [Value(RW INSERT)], acl: [SET], proxy: Forward,
@@ -47,7 +48,7 @@ crate::commands! { DataHandler, Set;
         summary: "Returns the intersect of multiple sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.", tips: "nondeterministic_output_order";
     "sinterstore" -3 [WRITE DENYOOM LOOKUP] =>
-        |ctx, args| store(ctx, args, "sinterstore", |sets| collect(intersection(sets))),
+        |ctx, args| store(ctx, args, "sinterstore", |sets, meter| collect(common(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the intersect of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.";
@@ -56,7 +57,7 @@ crate::commands! { DataHandler, Set;
         summary: "Returns the number of members of the intersect of multiple sets.",
         usage: "numkeys key... [LIMIT limit]", since: "7.0.0",
         complexity: "O(N * K) for K sets, of which the smallest has N members.";
-    "sunion" -2 [READONLY] => |ctx, args| combined(ctx, args, |sets| union(sets).iter().map(Into::into).collect()),
+    "sunion" -2 [READONLY] => sunion,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
         summary: "Returns the union of multiple sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
@@ -64,12 +65,12 @@ crate::commands! { DataHandler, Set;
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the union of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
-    "sdiff" -2 [READONLY] => |ctx, args| combined(ctx, args, difference),
+    "sdiff" -2 [READONLY] => sdiff,
         keys: ALL [Value(RO ACCESS)], acl: [SET], proxy: Split(Compute),
         summary: "Returns the difference of multiple sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.", tips: "nondeterministic_output_order";
     "sdiffstore" -3 [WRITE DENYOOM LOOKUP] =>
-        |ctx, args| store(ctx, args, "sdiffstore", |sets| collect(difference(sets))),
+        |ctx, args| store(ctx, args, "sdiffstore", |sets, meter| collect(difference(sets), meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Stores the difference of multiple sets in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N) for N members in all sets.";
@@ -133,6 +134,11 @@ const MOST_ARGS: usize = 1024 * 1024 - 2;
 /// Removes `count` random members, and replicates their names.
 fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, CommandError> {
     let at = ctx.at();
+    if let Some(set) = ctx.keyspace.peek_as::<Set>(at, key)? {
+        // The members are not chosen yet. Each is copied out of the set, into the reply, and twice for replication.
+        let average = ValueRef::Set(set).memory() / set.len().max(1) + element_bytes(&[]);
+        ctx.reply.ensure(4 * average * count.min(set.len()))?;
+    }
     let random = &mut *ctx.random;
     let members = ctx.keyspace.modify(at, key, |set: &mut Set| {
         let count = count.min(set.len());
@@ -183,7 +189,9 @@ fn srandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let count = sample::count(args, 2)?;
     let set = ctx.keyspace.read::<Set>(ctx.at(), args.at(1))?;
-    let picked = sample::pick(ctx.random, set.map_or(0, Set::len), count);
+    let len = set.map_or(0, Set::len);
+    sample::ensure::<Text<'_>>(&ctx.reply, len, count)?;
+    let picked = sample::pick(ctx.random, len, count);
     ctx.reply.array(picked.len());
     let members = set.map(|set| set.pick(&picked)).unwrap_or_default();
     members.iter().for_each(|member| ctx.reply.bulk(member));
@@ -223,42 +231,45 @@ fn sets<'k>(
     keys.iter().map(|key| Ok(keyspace.peek_as::<Set>(at, key)?)).collect()
 }
 
-/// A function that combines several sets into one.
-type Combine = fn(&[Option<&Set>]) -> Vec<Box<[u8]>>;
-
-/// The members that are in every set, at most `limit` of them. The loop runs over the smallest set.
-fn common<'a>(sets: &[Option<&'a Set>], limit: usize) -> Vec<Text<'a>> {
-    let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<&Set>>>() else { return Vec::new() };
+/// The members that are in every set. The loop runs over the smallest set.
+fn common<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
+    let mut sets = sets.iter().copied().collect::<Option<Vec<&Set>>>().unwrap_or_default();
     sets.sort_by_key(|set| set.len());
-    let Some((smallest, others)) = sets.split_first() else { return Vec::new() };
-    let members = smallest.iter().filter(|member| others.iter().all(|set| set.contains(member)));
-    members.take(limit).collect()
+    let candidates = sets.first().copied().into_iter().flat_map(Set::iter);
+    candidates.filter(move |member| sets.iter().skip(1).all(|set| set.contains(member)))
 }
 
-fn intersection(sets: &[Option<&Set>]) -> Vec<Box<[u8]>> {
-    common(sets, usize::MAX).into_iter().map(Into::into).collect()
-}
-
-fn union(sets: &[Option<&Set>]) -> Set {
+fn union(sets: &[Option<&Set>], mut meter: Meter) -> Result<Set, Shortfall> {
     /// A set with at least this many members is copied, because that is faster than adding its members one by one.
     const COPIED: usize = 1000;
     let largest =
         sets.iter().flatten().copied().filter(|set| set.len() >= COPIED).max_by_key(|set| set.len());
+    meter.add(largest.map_or(0, |set| ValueRef::Set(set).memory()))?;
     let mut union = largest.cloned().unwrap_or_default();
     let others =
         sets.iter().flatten().filter(|set| largest.is_none_or(|largest| !std::ptr::eq(largest, **set)));
-    others.flat_map(|set| set.iter()).for_each(|member| _ = union.insert(&member));
-    union
+    for member in others.flat_map(|set| set.iter()) {
+        if union.insert(&member) {
+            meter.element(&member)?;
+        }
+    }
+    Ok(union)
 }
 
-fn difference(sets: &[Option<&Set>]) -> Vec<Box<[u8]>> {
-    let Some((Some(first), others)) = sets.split_first() else { return Vec::new() };
-    let kept = first.iter().filter(|member| !others.iter().flatten().any(|set| set.contains(member)));
-    kept.map(Into::into).collect()
+fn difference<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
+    let candidates = sets.first().copied().flatten().into_iter().flat_map(Set::iter);
+    candidates.filter(|member| !sets.iter().skip(1).flatten().any(|set| set.contains(member)))
 }
 
-fn combined(ctx: &mut Ctx<'_>, args: Args<'_>, combine: Combine) -> CommandResult {
-    let members = combine(&sets(ctx.keyspace, ctx.at(), args.from(1))?);
+fn sunion(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let set = union(&sets(ctx.keyspace, ctx.at(), args.from(1))?, ctx.reply.meter())?;
+    let members = ctx.reply.meter().collect(set.iter())?;
+    ctx.reply.string_set(&members);
+    Ok(())
+}
+
+fn sdiff(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
+    let members = ctx.reply.meter().collect(difference(&sets(ctx.keyspace, ctx.at(), args.from(1))?))?;
     ctx.reply.string_set(&members);
     Ok(())
 }
@@ -268,9 +279,9 @@ fn store(
     ctx: &mut Ctx<'_>,
     args: Args<'_>,
     event: &'static str,
-    combine: fn(&[Option<&Set>]) -> Set,
+    combine: fn(&[Option<&Set>], Meter) -> Result<Set, Shortfall>,
 ) -> CommandResult {
-    let set = combine(&sets(ctx.keyspace, ctx.at(), args.from(2))?);
+    let set = combine(&sets(ctx.keyspace, ctx.at(), args.from(2))?, ctx.reply.meter())?;
     ctx.keyspace.check_reads()?;
     let (at, key) = (ctx.at(), args.at(1));
     ctx.reply.count(set.len());
@@ -285,14 +296,17 @@ fn store(
     Ok(())
 }
 
-fn collect(members: Vec<Box<[u8]>>) -> Set {
+fn collect<'a>(members: impl Iterator<Item = Text<'a>>, mut meter: Meter) -> Result<Set, Shortfall> {
     let mut set = Set::default();
-    members.iter().for_each(|member| _ = set.insert(member));
-    set
+    for member in members {
+        meter.element(&member)?;
+        set.insert(&member);
+    }
+    Ok(set)
 }
 
 fn sinter(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let members = common(&sets(ctx.keyspace, ctx.at(), args.from(1))?, usize::MAX);
+    let members = ctx.reply.meter().collect(common(&sets(ctx.keyspace, ctx.at(), args.from(1))?))?;
     ctx.reply.string_set(&members);
     Ok(())
 }
@@ -310,7 +324,7 @@ fn sintercard(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         most = limit(args, index + 1, "LIMIT")?;
         index += 2;
     }
-    let len = common(&sets(ctx.keyspace, ctx.at(), keys)?, most).len();
+    let len = common(&sets(ctx.keyspace, ctx.at(), keys)?).take(most).count();
     ctx.reply.count(len);
     Ok(())
 }
@@ -323,11 +337,13 @@ fn sscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let options = ScanOptions::parse(args, 2, Own::Nothing)?;
     let mut members: Vec<Box<[u8]>> = Vec::new();
+    let mut meter = ctx.reply.meter();
     let next = set.scan(cursor, options.count, |member| {
-        if options.shows(member) {
+        if options.shows(member) && meter.element(member).is_ok() {
             members.push(member.into());
         }
     });
+    meter.status()?;
     ctx.reply_scan(next, &members);
     Ok(())
 }

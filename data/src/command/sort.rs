@@ -8,7 +8,7 @@ use kv_core::key_groups::KeyGroups;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::value::{End, List};
 use crate::keyspace::{Expire, ExpiryMode, ValueRef};
-use crate::resp::parse_f64;
+use crate::resp::{element_bytes, parse_f64};
 
 crate::commands! { DataHandler, Generic;
     "sort" -2 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] => |ctx, args| run(ctx, args, true),
@@ -61,22 +61,23 @@ impl<'a> Pattern<'a> {
         if ctx.keyspace.tier().is_some() {
             ctx.keyspace.load_value(at, &key)?;
         }
-        Ok(match field {
+        let copy = match field {
             Some(field) => {
                 // A replica runs SORT with STORE again, and would see a field that is only hidden.
                 if ctx.keyspace.expiry_mode() == ExpiryMode::Delete {
                     ctx.keyspace.lapse_if_due(at, &key, std::iter::once(field));
                 }
                 let hash = ctx.keyspace.read_hash(at, &key).ok().flatten();
-                let value = hash.and_then(|hash| hash.get(field)).map(|value| value.into());
+                let value = hash.and_then(|hash| hash.get(field)).map(|value| ctx.reply.meter().copy(&value));
                 if ctx.keyspace.tier().is_some() {
                     ctx.keyspace.release_parts(at.db, &key);
                     ctx.keyspace.check_reads()?;
                 }
                 value
             }
-            None => ctx.keyspace.read_str(at, &key).ok().flatten().map(Into::into),
-        })
+            None => ctx.keyspace.read_str(at, &key).ok().flatten().map(|value| ctx.reply.meter().copy(value)),
+        };
+        Ok(copy.transpose()?)
     }
 
     /// Whether the keys of the pattern are in the slot of `key` for every element.
@@ -174,12 +175,14 @@ impl<'a> Options<'a> {
         }
         let (by, alphabetic) =
             if self.is_unsorted(false) { (None, true) } else { (self.by, self.alphabetic) };
+        let mut meter = ctx.reply.meter();
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
             let weight = match by {
-                None => Some(element.clone()),
+                None => Some(ctx.reply.meter().copy(&element)?),
                 Some(pattern) => pattern.follow(ctx, &element)?,
             };
+            meter.element(weight.as_deref().filter(|_| alphabetic).unwrap_or_default())?;
             weighed.push((Weight::of(weight, alphabetic)?, element));
         }
         weighed.sort_by(|a, b| {
@@ -235,19 +238,27 @@ fn elements(
     options: &Options<'_>,
 ) -> Result<(Vec<Element>, bool), CommandError> {
     let at = ctx.at();
+    let mut meter = ctx.reply.meter();
     Ok(match ctx.keyspace.use_key(at, key).map(|entry| entry.value) {
         None => (Vec::new(), false),
         Some(ValueRef::List(list)) => {
             let range = options.window(list.len(), false);
-            (list.range(range).map(|item| item.into()).collect(), false)
+            (list.range(range).map(|item| meter.copy(&item)).collect::<Result<_, _>>()?, false)
         }
         Some(ValueRef::Set(set)) => {
             let Range { start, end } = options.window(set.len(), true);
-            (set.iter().take(end).skip(start).map(|member| member.into()).collect(), true)
+            (
+                set.iter()
+                    .take(end)
+                    .skip(start)
+                    .map(|member| meter.copy(&member))
+                    .collect::<Result<_, _>>()?,
+                true,
+            )
         }
         Some(ValueRef::ZSet(set)) => {
             let range = options.window(set.len(), false);
-            (set.range(range).map(|(_, member)| member.into()).collect(), false)
+            (set.range(range).map(|(_, member)| meter.copy(&member)).collect::<Result<_, _>>()?, false)
         }
         Some(_) => return Err(CommandError::WrongType),
     })
@@ -262,9 +273,16 @@ fn run(ctx: &mut Ctx<'_>, args: Args<'_>, may_store: bool) -> CommandResult {
         sorted.into_iter().map(Some).collect()
     } else {
         let all = sorted.iter().flat_map(|element| options.get.iter().map(move |pattern| (pattern, element)));
-        all.map(|(pattern, element)| pattern.follow(ctx, element)).collect::<Result<_, _>>()?
+        let (mut meter, mut values) = (ctx.reply.meter(), Vec::new());
+        for (pattern, element) in all {
+            let value = pattern.follow(ctx, element)?;
+            meter.element(value.as_deref().unwrap_or_default())?;
+            values.push(value);
+        }
+        values
     };
     ctx.keyspace.check_reads()?;
+    ctx.reply.ensure(shown.iter().map(|item| element_bytes(item.as_deref().unwrap_or_default())).sum())?;
     match options.store {
         Some(target) => store(ctx, target, shown),
         None => {

@@ -95,12 +95,15 @@ enum Ttl {
 fn reply_string(ctx: &mut Ctx<'_>, key: &[u8]) -> Result<bool, CommandError> {
     let at = ctx.at();
     let value = ctx.keyspace.read_str(at, key)?;
+    ctx.reply.ensure(value.map_or(0, <[u8]>::len))?;
     ctx.reply.bulk_or_nil(value);
     Ok(value.is_some())
 }
 
 fn get(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    reply_string(ctx, args.at(1)).map(drop)
+    let value = ctx.keyspace.read_str(ctx.at(), args.at(1))?;
+    ctx.reply.bulk_or_nil(value);
+    Ok(())
 }
 
 fn mget(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
@@ -492,6 +495,7 @@ fn setrange(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     ctx.check_length(offset.saturating_add(part.len()))?;
+    ctx.reply.ensure((offset + part.len()).saturating_sub(len))?;
     ctx.keyspace.patch_str(at, key, offset, part)?;
     ctx.changed(key, Event::String("setrange"), 1);
     ctx.reply.count(len.max(offset + part.len()));

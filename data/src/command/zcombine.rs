@@ -8,7 +8,7 @@ use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 use crate::keyspace::ValueRef;
 use crate::keyspace::WrongType;
 use crate::keyspace::value::ZSet;
-use crate::resp::parse_f64;
+use crate::resp::{Meter, parse_f64};
 
 crate::commands! { DataHandler, SortedSet;
     "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),
@@ -198,21 +198,28 @@ fn inputs<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Input<'c>>, Co
     keys.iter().map(input).collect()
 }
 
-fn union(inputs: &[Input<'_>], options: &Options) -> Scores {
+/// Adds a member to the result, unless memory has run out.
+fn insert(scores: &mut Scores, member: &[u8], score: f64, meter: &mut Meter) {
+    if let Ok(member) = meter.copy(member) {
+        scores.insert(member, score);
+    }
+}
+
+fn union(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     for (input, weight) in inputs.iter().zip(&options.weights) {
         input.for_each(|score, member| {
             let score = number(weight * score);
             match scores.get_mut(member) {
                 Some(total) => *total = options.aggregate.of(*total, score),
-                None => _ = scores.insert(member.into(), score),
+                None => insert(&mut scores, member, score, meter),
             }
         });
     }
     scores
 }
 
-fn intersection(inputs: &[Input<'_>], options: &Options) -> Scores {
+fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     let mut weighted: Vec<_> = inputs.iter().zip(&options.weights).collect();
     weighted.sort_by_key(|(input, _)| input.len());
@@ -224,18 +231,18 @@ fn intersection(inputs: &[Input<'_>], options: &Options) -> Scores {
         let mut others = others.iter().map(|(input, weight)| Some(*weight * input.score(member)?));
         let aggregated = others.try_fold(number(*first * score), |a, b| Some(options.aggregate.of(a, b?)));
         if let Some(score) = aggregated {
-            scores.insert(member.into(), score);
+            insert(&mut scores, member, score, meter);
         }
     });
     scores
 }
 
-fn difference(inputs: &[Input<'_>]) -> Scores {
+fn difference(inputs: &[Input<'_>], meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     let Some((first, others)) = inputs.split_first() else { return scores };
     first.for_each(|score, member| {
         if others.iter().all(|other| other.score(member).is_none()) {
-            scores.insert(member.into(), score);
+            insert(&mut scores, member, score, meter);
         }
     });
     scores
@@ -251,13 +258,15 @@ fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Pur
         return Err(CommandError::text(text));
     }
     let (keys, index) = numbered_keys(args, count_at, count)?;
+    let mut meter = ctx.reply.meter();
     let inputs = inputs(ctx, keys)?;
     let options = Options::parse(args, index, count, operation, purpose)?;
     let scores = match operation {
-        Operation::Union => union(&inputs, &options),
-        Operation::Intersection => intersection(&inputs, &options),
-        Operation::Difference => difference(&inputs),
+        Operation::Union => union(&inputs, &options, &mut meter),
+        Operation::Intersection => intersection(&inputs, &options, &mut meter),
+        Operation::Difference => difference(&inputs, &mut meter),
     };
+    meter.status()?;
     let mut members: Vec<_> = scores.into_iter().map(|(member, score)| (score, member)).collect();
     match purpose {
         Purpose::Count => ctx.reply.count(members.len()),

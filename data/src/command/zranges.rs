@@ -6,8 +6,8 @@ use super::data::resolve_range;
 use super::long_reply::{Form, end_with};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::keyspace::value::{Kind, ZSet};
-use crate::resp::{Protocol, Reply, parse_f64};
+use crate::keyspace::value::{Kind, Text, ZSet};
+use crate::resp::{Protocol, Reply, element_bytes, parse_f64};
 
 crate::commands! { DataHandler, SortedSet;
     "zrange" -4 [READONLY] => |ctx, args| show(ctx, args, None, None),
@@ -248,9 +248,25 @@ impl<'a> Query<'a> {
     /// The requested members, in the requested order.
     fn run(&self, ctx: &mut Ctx<'_>, key: &[u8]) -> Result<Members, CommandError> {
         let Some(set) = ctx.keyspace.read::<ZSet>(ctx.at(), key)? else { return Ok(Vec::new()) };
-        let members = set.range(self.positions(set)).map(|(score, member)| (score, member.into()));
-        Ok(if self.reverse { members.rev().collect() } else { members.collect() })
+        let mut members = copy_members(&ctx.reply, set.range(self.positions(set)))?;
+        if self.reverse {
+            members.reverse();
+        }
+        Ok(members)
     }
+}
+
+/// Copies members out of a sorted set, if there is memory for the copies and for a reply that contains them.
+pub(super) fn copy_members<'a>(
+    reply: &Reply<'_>,
+    members: impl Iterator<Item = (f64, Text<'a>)>,
+) -> Result<Members, CommandError> {
+    let mut meter = reply.meter();
+    let copies = members
+        .map(|(score, member)| meter.copy(&member).map(|copy| (score, copy)))
+        .collect::<Result<Members, _>>()?;
+    reply.ensure(copies.iter().map(|(_, member)| element_bytes(member)).sum())?;
+    Ok(copies)
 }
 
 /// Replies with members, and with their scores if requested: as pairs in RESP3, as a flat list in RESP2.
@@ -306,6 +322,7 @@ pub(super) fn store_members<T: AsRef<[u8]>>(
         ctx.changed(key, Event::DEL, usize::from(removed));
         return Ok(());
     }
+    ctx.reply.ensure(members.iter().map(|(_, member)| element_bytes(member.as_ref())).sum())?;
     let mut set = ZSet::default();
     members.iter().for_each(|(score, member)| _ = set.set(member.as_ref(), *score));
     ctx.keyspace.insert(at, key, set.into_value(), Expire::Never);

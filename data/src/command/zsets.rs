@@ -3,9 +3,9 @@
 use super::data::{length, pop_count, pop_keys, positive, timeout_ms};
 use super::sample;
 use super::scan::{Own, ScanOptions};
-use super::zranges::{Layout, Members};
+use super::zranges::{Layout, Members, copy_members};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
-use crate::keyspace::value::ZSet;
+use crate::keyspace::value::{Text, ZSet};
 use crate::resp::{Protocol, Reply, format_float};
 
 crate::commands! { DataHandler, SortedSet;
@@ -269,7 +269,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], max: bool, count: usize) -> Result<Option
     let len = set.len();
     let count = count.min(len);
     let range = if max { len - count..len } else { 0..count };
-    let mut popped: Members = set.range(range).map(|(score, member)| (score, member.into())).collect();
+    let mut popped = copy_members(&ctx.reply, set.range(range))?;
     if max {
         popped.reverse();
     }
@@ -353,7 +353,9 @@ fn zrandmember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let (count, with_scores) = sample::count_with(args, "WITHSCORES")?;
     let set = ctx.keyspace.read::<ZSet>(ctx.at(), args.at(1))?;
-    let picked = sample::pick(ctx.random, set.map_or(0, ZSet::len), count);
+    let len = set.map_or(0, ZSet::len);
+    sample::ensure::<(f64, Text<'_>)>(&ctx.reply, len, count)?;
+    let picked = sample::pick(ctx.random, len, count);
     let layout = Layout::begin(&mut ctx.reply, picked.len(), with_scores);
     for (score, member) in set.map(|set| set.pick(&picked)).unwrap_or_default() {
         layout.write(&mut ctx.reply, score, &member);
@@ -369,12 +371,14 @@ fn zscan(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     };
     let options = ScanOptions::parse(args, 2, Own::Bare("NOSCORES"))?;
     let mut items: Vec<Vec<u8>> = Vec::new();
+    let mut meter = ctx.reply.meter();
     let next = set.scan(cursor, options.count, |score, member| {
-        if options.shows(member) {
+        if options.shows(member) && meter.element(member).is_ok() {
             items.push(member.to_vec());
             items.extend((!options.bare).then(|| format_float(score).into_bytes()));
         }
     });
+    meter.status()?;
     ctx.reply_scan(next, &items);
     Ok(())
 }

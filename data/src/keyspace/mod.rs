@@ -462,7 +462,7 @@ impl Keyspace {
         let (address, place) = self.place(at, key)?;
         let entry = self.db(at.db)?.slot(address.slot)?.entry(place)?;
         let text = match entry.value {
-            ValueRef::Str { .. } => Some(entry.value.to_value()),
+            ValueRef::Str { bytes, .. } if bytes.len() <= STRING_MAX => Some(entry.value.to_value()),
             _ => None,
         };
         self.watches.touch(at.db, key, Change::Removed);

@@ -1,5 +1,6 @@
 //! Writes replies directly into the output buffer of a connection.
 
+use super::budget::{Budget, Meter, NEGLIGIBLE, Shortfall, THRESHOLD};
 use super::number::with_float;
 
 /// The version of the protocol that a connection uses.
@@ -50,13 +51,36 @@ pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     protocol: Protocol,
     limit: usize,
+    /// Up to this buffer length, neither the limit nor the budget needs checking.
+    checkpoint: usize,
+    budget: Option<Budget>,
+    growth: Growth,
+}
+
+/// Whether the budget can cut a reply short.
+#[derive(Clone, Copy, Debug)]
+enum Growth {
+    Unchecked,
+    Checked,
+    /// The reply is incomplete. `length` is roughly what the buffer would hold otherwise.
+    Refused {
+        shortfall: Shortfall,
+        length: usize,
+    },
 }
 
 impl<'a> Reply<'a> {
     /// A writer to the end of `out`.
     #[inline]
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, limit: usize::MAX }
+        Self {
+            out,
+            protocol,
+            limit: usize::MAX,
+            checkpoint: usize::MAX,
+            budget: None,
+            growth: Growth::Unchecked,
+        }
     }
 
     /// Limits the buffer to `limit` bytes. The client is closed when the buffer holds more, so from then on nothing is
@@ -64,12 +88,98 @@ impl<'a> Reply<'a> {
     #[inline]
     #[must_use]
     pub fn limited(self, limit: usize) -> Self {
-        Self { limit, ..self }
+        Self { limit, checkpoint: limit, ..self }
+    }
+
+    /// Applies a memory budget; call it after [`Self::limited`]. The reply to a read stops growing when the budget
+    /// refuses, which [`Self::status`] reports. The reply to a write is never cut short, because the data may have
+    /// changed by then: writes call [`Self::ensure`] first.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn budgeted(self, budget: Budget, is_read: bool) -> Self {
+        let checkpoint = self.limit.min(THRESHOLD.max(self.out.len() + NEGLIGIBLE));
+        let growth = if is_read { Growth::Checked } else { Growth::Unchecked };
+        Self { checkpoint, budget: Some(budget), growth, ..self }
+    }
+
+    /// Lets the budget cut the reply short, for a write command that turns out to change nothing.
+    pub(crate) fn allow_refusal(&mut self) {
+        self.growth = Growth::Checked;
+    }
+
+    /// Fails if the budget has cut the reply short. The caller must then remove the reply from the buffer.
+    #[doc(hidden)]
+    #[inline]
+    pub fn status(&self) -> Result<(), Shortfall> {
+        match self.growth {
+            Growth::Refused { shortfall, length } => {
+                Err(Shortfall { needed: shortfall.needed.max(length), ..shortfall })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the command may allocate `bytes`, for its reply or otherwise.
+    #[doc(hidden)]
+    #[inline]
+    pub fn ensure(&self, bytes: usize) -> Result<(), Shortfall> {
+        if bytes <= NEGLIGIBLE || self.out.len().saturating_add(bytes) <= THRESHOLD {
+            Ok(())
+        } else {
+            self.consult(bytes)
+        }
+    }
+
+    /// A meter for an intermediate result whose size is not known in advance.
+    #[inline]
+    pub(crate) fn meter(&self) -> Meter {
+        Meter::new(self.budget, self.out.len())
+    }
+
+    #[cold]
+    fn consult(&self, bytes: usize) -> Result<(), Shortfall> {
+        let held = self.out.len();
+        // The allocator may copy a buffer to enlarge it.
+        let copied = if bytes > self.out.capacity() - held { held } else { 0 };
+        self.budget.map_or(Ok(()), |budget| budget(bytes.saturating_add(copied), held))
+    }
+
+    /// Whether the budget allows `bytes` more.
+    #[inline]
+    fn fits(&mut self, bytes: usize) -> bool {
+        self.out.len() + bytes <= self.checkpoint || self.grow(bytes)
+    }
+
+    /// Whether both the limit and the budget allow `bytes` more.
+    #[inline(always)]
+    fn accepts(&mut self, bytes: usize) -> bool {
+        self.out.len() + bytes <= self.checkpoint || (self.out.len() <= self.limit && self.grow(bytes))
+    }
+
+    /// Enlarges the buffer for `bytes` and the next few elements, unless the budget refuses.
+    #[cold]
+    fn grow(&mut self, bytes: usize) -> bool {
+        const AHEAD: usize = 16 << 10;
+        // Headers and short strings may overshoot the checkpoint.
+        let wanted = bytes + AHEAD + NEGLIGIBLE;
+        if let Growth::Checked = self.growth
+            && let Err(shortfall) = self.consult(wanted)
+        {
+            (self.growth, self.checkpoint) = (Growth::Refused { shortfall, length: self.out.len() }, 0);
+        }
+        if let Growth::Refused { length, .. } = &mut self.growth {
+            *length = length.saturating_add(bytes);
+            return false;
+        }
+        self.out.reserve(wanted);
+        self.checkpoint = self.limit.min(self.out.len() + bytes + AHEAD);
+        true
     }
 
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        self.out.len() > self.limit
+        self.out.len() > self.limit || self.status().is_err()
     }
 
     /// The protocol of the replies.
@@ -88,7 +198,7 @@ impl<'a> Reply<'a> {
     /// Writes the line that begins a reply. Most numbers have few digits; such a line is added in one step.
     #[inline]
     fn header(&mut self, kind: u8, number: i64) {
-        if self.is_full() {
+        if !self.accepts(0) {
             return;
         }
         match u8::try_from(number) {
@@ -115,6 +225,9 @@ impl<'a> Reply<'a> {
     /// A simple string. It must not contain a line break.
     #[inline]
     pub fn simple(&mut self, text: impl AsRef<[u8]>) {
+        if !self.fits(text.as_ref().len()) {
+            return;
+        }
         self.out.push(b'+');
         self.out.extend_from_slice(text.as_ref());
         self.out.extend_from_slice(b"\r\n");
@@ -122,6 +235,9 @@ impl<'a> Reply<'a> {
 
     /// An error. The text begins with its code, such as `ERR`. Line breaks become spaces.
     pub fn error(&mut self, text: impl AsRef<[u8]>) {
+        if !self.fits(text.as_ref().len()) {
+            return;
+        }
         self.out.push(b'-');
         self.out.extend(text.as_ref().iter().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { *b }));
         self.out.extend_from_slice(b"\r\n");
@@ -150,7 +266,11 @@ impl<'a> Reply<'a> {
     /// A bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        if bytes.len() <= SHORT && !self.is_full() { self.short_bulk(bytes) } else { self.long_bulk(bytes) }
+        if bytes.len() <= SHORT && self.out.len() <= self.checkpoint {
+            self.short_bulk(bytes)
+        } else {
+            self.long_bulk(bytes)
+        }
     }
 
     /// Most elements of collections are short. They are written in pieces of a fixed size, which need no call of `memcpy`.
@@ -166,7 +286,7 @@ impl<'a> Reply<'a> {
     #[inline]
     fn long_bulk(&mut self, bytes: &[u8]) {
         self.header(b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
-        if self.is_full() {
+        if !self.accepts(bytes.len()) {
             return;
         }
         self.out.extend_from_slice(bytes);
@@ -218,6 +338,9 @@ impl<'a> Reply<'a> {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
             Protocol::Resp3 => {
+                if !self.fits(text.len()) {
+                    return;
+                }
                 self.header(b'=', i64::try_from(text.len() + 4).unwrap_or(i64::MAX));
                 self.out.extend_from_slice(b"txt:");
                 self.out.extend_from_slice(text);
@@ -253,7 +376,7 @@ impl<'a> Reply<'a> {
 
     /// A double of RESP3 with exactly these digits.
     pub fn digits(&mut self, text: &str) {
-        if self.is_full() {
+        if !self.accepts(0) {
             return;
         }
         self.out.push(b',');
@@ -288,7 +411,9 @@ impl<'a> Reply<'a> {
 
     /// Bytes that are already in the form of the protocol.
     pub fn raw(&mut self, bytes: &[u8]) {
-        self.out.extend_from_slice(bytes);
+        if self.fits(bytes.len()) {
+            self.out.extend_from_slice(bytes);
+        }
     }
 }
 

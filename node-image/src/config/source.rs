@@ -22,7 +22,7 @@ static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
     /// More would wait for the one thread that runs commands.
     const MOST: usize = 8;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    crate::cgroups::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
+    kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
 });
 
 /// Directives in the order in which they were read.

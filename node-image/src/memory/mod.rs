@@ -1,6 +1,6 @@
 //! The memory of the process: how much it has and may still take, and returning what it does not use.
 
-mod groups;
+pub(crate) mod budget;
 mod spare;
 mod waste;
 
@@ -35,9 +35,7 @@ pub(crate) fn resident() -> Resident {
 
 /// How many bytes the containers around the process leave to it. `None` if none has a limit.
 pub(crate) fn free_in_container() -> Option<u64> {
-    /// Version 1 of control groups writes "no limit" as a number near 2⁶³.
-    const UNLIMITED: u64 = 1 << 60;
-    groups::free(Path::new("/")).into_iter().filter(|free| *free < UNLIMITED).min()
+    kv_cgroup::memory(Path::new("/")).map(|memory| memory.free)
 }
 
 /// How many bytes this process may still take before the system ends it. This considers the memory of the machine, and

@@ -2,6 +2,11 @@
 
 const MB: u64 = 1 << 20;
 
+/// The bytes that data must leave free in a container of this size.
+pub(super) fn reserve(container: u64) -> u64 {
+    (container / 32).max(6 * MB)
+}
+
 /// The memory of the process at one moment, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reading {
@@ -48,7 +53,7 @@ impl Reading {
 
     /// The part of the container that the data must leave free, for what the next commands and compaction need.
     fn reserve(&self, free: u64) -> u64 {
-        ((self.resident + free) / 32).max(6 * MB)
+        reserve(self.resident + free)
     }
 
     /// The most that all clients' buffers may take, if the container is nearly full.

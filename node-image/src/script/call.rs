@@ -1,6 +1,7 @@
 //! The functions by which scripts run commands: `redis.call`, `redis.pcall`, `redis.setresp`, `redis.acl_check_cmd`.
 
 use std::rc::Rc;
+use std::time::Instant;
 
 use mlua::{Lua, Table};
 use smallvec::SmallVec;
@@ -19,6 +20,9 @@ const STEPS: usize = 200;
 
 /// How many arguments a command can have without an allocation.
 const USUAL: usize = 16;
+
+/// A reply above this size noticeably reduces the memory that is left for Lua.
+const LARGE_REPLY: usize = 2 << 20;
 
 /// Adds the functions to the library `redis`.
 pub(super) fn library(lua: &Lua, library: &Table, limits: &Rc<Limits>) -> mlua::Result<()> {
@@ -98,7 +102,12 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
     }
     frame.charge(STEPS);
     let outcome = limits.host.with(|host| match host.call(&words, purpose) {
-        Ok(reply) => push_reply(frame, reply).map(|()| reply.first() != Some(&b'-')),
+        Ok(reply) => {
+            if reply.len() > LARGE_REPLY {
+                limits.fit_container(Instant::now());
+            }
+            push_reply(frame, reply).map(|()| reply.first() != Some(&b'-'))
+        }
         Err(error) => push_error(frame, &error.to_string()),
     });
     outcome.unwrap_or_else(|| push_error(frame, "ERR commands can only be called while a script runs"))

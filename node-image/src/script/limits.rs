@@ -6,15 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use mlua::{HookTriggers, Lua, VmState};
+use mlua::{HookTriggers, Lua, VmState, WeakLua};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::raw::{Fault, Hosting, Outcome, Table};
+use crate::memory::budget;
 use crate::resp::Protocol;
 use crate::warning;
 
 /// How many bytes all scripts of a Lua machine may take together.
 pub const MOST_MEMORY: usize = 256 << 20;
+
+/// How many bytes a script may allocate even in a full container.
+const MIN_HEADROOM: usize = 2 << 20;
 
 /// How many values a function can return. Lua has no room for more.
 pub(super) const MOST_RESULTS: usize = 7_900;
@@ -63,7 +67,7 @@ pub(super) struct Span {
 }
 
 /// The host and the limits of the running script. All parts of the Lua machine share them.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Limits {
     pub host: Hosting,
     /// The protocol that the script has chosen by `redis.setresp`.
@@ -73,13 +77,22 @@ pub(super) struct Limits {
     /// Why the script is being stopped.
     stop: Cell<Option<&'static str>>,
     values: Cell<usize>,
+    lua: Option<WeakLua>,
+    /// How many bytes the running script may allocate, if the container leaves less than [`MOST_MEMORY`].
+    pub headroom: Cell<Option<usize>>,
+}
+
+impl std::fmt::Debug for Limits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Limits").field("span", &self.span).finish_non_exhaustive()
+    }
 }
 
 impl Limits {
     /// Creates the limits of a Lua machine, which stops scripts that exceed them.
     pub(super) fn new(lua: &Lua) -> mlua::Result<Rc<Self>> {
         lua.set_memory_limit(MOST_MEMORY)?;
-        let limits = Rc::new(Self::default());
+        let limits = Rc::new(Self { lua: Some(lua.weak()), ..Self::default() });
         let looks = Rc::clone(&limits);
         let often = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
         lua.set_global_hook(often, move |_, _| {
@@ -92,6 +105,26 @@ impl Limits {
     pub(super) fn set(&self, span: Option<Span>) {
         self.span.set(span);
         self.stop.set(None);
+    }
+
+    /// Limits the running script to half of the container's available memory. The other half covers the buffers of
+    /// libraries, and tables that are copied as they grow.
+    pub(super) fn fit_container(&self, now: Instant) {
+        let headroom = budget::headroom(now).map(|bytes| (bytes / 2).max(MIN_HEADROOM));
+        self.replace_headroom(headroom.filter(|bytes| *bytes < MOST_MEMORY));
+    }
+
+    /// Sets how much more Lua may allocate, and returns the previous setting. `None` restores the fixed limit.
+    pub(super) fn replace_headroom(&self, headroom: Option<usize>) -> Option<usize> {
+        let previous = self.headroom.replace(headroom);
+        if previous.or(headroom).is_some()
+            && let Some(lua) = self.lua.as_ref().and_then(WeakLua::try_upgrade)
+        {
+            let limit = headroom.map_or(MOST_MEMORY, |bytes| (lua.used_memory() + bytes).min(MOST_MEMORY));
+            // This fails only for a Lua state that cannot be limited, which `new` has ruled out.
+            let _ = lua.set_memory_limit(limit);
+        }
+        previous
     }
 
     /// Whether the script is being stopped.
@@ -118,7 +151,8 @@ impl Limits {
     /// Called by a library for each value. `bytes` is the size of its result so far.
     #[inline]
     pub(super) fn spend(&self, bytes: usize) -> Outcome {
-        if bytes > MOST_MEMORY { Err(Fault::Memory) } else { self.count(1) }
+        let most = self.headroom.get().map_or(MOST_MEMORY, |headroom| headroom / 2);
+        if bytes > most { Err(Fault::Memory) } else { self.count(1) }
     }
 
     /// Called by a library before it looks at all places of a table, which may be empty.

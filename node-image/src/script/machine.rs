@@ -13,6 +13,7 @@ use super::raw::{Frame, Item, Runner};
 use super::values::{Writer, push_strings};
 use super::{Given, Host, Terms, json, library};
 use crate::command::{CommandError, CommandResult};
+use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
 
 /// The smallest size of a table in bytes.
@@ -105,7 +106,7 @@ impl Machine {
             // If the library was stopped in the middle, `register` still waits for functions. This ends that.
             let _ = register.call::<(bool, Value)>(());
         }
-        self.tidy();
+        self.tidy(MOST_MEMORY / 4);
         match outcome {
             Ok((true, Value::Table(found))) => Ok(found),
             Ok((_, raised)) => Err(fail("registering functions", text_of(&raised))),
@@ -127,9 +128,9 @@ impl Machine {
         self.free.borrow_mut().push(program.0);
     }
 
-    /// Collects garbage if much memory is in use. Lua 5.1 does not do that by itself when memory runs out.
-    fn tidy(&self) {
-        if self.runner.memory() > MOST_MEMORY / 4 {
+    /// Collects garbage if more than `threshold` bytes are in use. Lua 5.1 does not do that by itself when memory runs out.
+    fn tidy(&self, threshold: usize) {
+        if self.runner.memory() > threshold {
             let _ = self.clear.call::<()>(());
             let _ = self.lua.gc_collect();
         }
@@ -147,26 +148,31 @@ impl Machine {
     ) -> CommandResult {
         self.json.set(json::Settings::default());
         self.limits.speaks.set(Protocol::Resp2);
-        self.limits.set(Some(Span { began: Instant::now(), most: terms.most, why: TOO_LONG }));
+        let (began, memory_before) = (Instant::now(), self.runner.memory());
+        self.limits.set(Some(Span { began, most: terms.most, why: TOO_LONG }));
+        self.limits.fit_container(began);
         let give =
             |frame: &mut Frame<'_>| push_strings(frame, keys).and_then(|()| push_strings(frame, arguments));
         let outcome = self.limits.host.during(host, || {
             self.runner.run((program.0, passes), give, |result| match result {
                 Ok(value) => self.reply(value, terms, out),
-                Err(raised) => Err(raised_error(raised)),
+                Err(raised) => Err(raised_error(raised, self.limits.headroom.get())),
             })
         });
         self.limits.set(None);
-        self.tidy();
+        let headroom = self.limits.replace_headroom(None);
+        self.tidy(headroom.map_or(usize::MAX, |bytes| memory_before + bytes / 4).min(MOST_MEMORY / 4));
         outcome.unwrap_or(Err(CommandError::text("ERR not enough memory for the arguments of the script")))
     }
 
     /// Turns the result of a program into the reply for the client.
     fn reply(&self, value: Item<'_>, terms: Terms, out: &mut Vec<u8>) -> CommandResult {
         let most = terms.most_output.min(MOST_MEMORY);
-        let reply = Reply::new(out, terms.protocol).limited(most);
+        let reply = Reply::new(out, terms.protocol).limited(most).budgeted(budget::check, true);
         let chose_resp3 = self.limits.speaks.get() == Protocol::Resp3;
-        Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE }.value(value, 0);
+        let mut writer = Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE };
+        writer.value(value, 0);
+        writer.reply.status()?;
         // A client with a lower limit is closed instead.
         if most == MOST_MEMORY && out.len() > most {
             return Err(CommandError::text(format!(
@@ -179,12 +185,16 @@ impl Machine {
 
 /// The error of a program. It has no description if memory or the stack was too short for one.
 #[cold]
-fn raised_error(raised: Item<'_>) -> CommandError {
+fn raised_error(raised: Item<'_>, headroom: Option<usize>) -> CommandError {
     let text = |item| {
         if let Item::Text(text) = item { String::from_utf8_lossy(text) } else { "unknown error".into() }
     };
     CommandError::text(match raised {
         Item::Table(described) => text(described.get(1)).into_owned(),
+        Item::Text(b"not enough memory") if let Some(bytes) = headroom => format!(
+            "OOM this script needs more than the {bytes} bytes that the node's memory limit leaves for it. \
+             Process less data at a time, or raise the limit"
+        ),
         other => format!("ERR Error running script, {}", text(other)),
     })
 }

@@ -20,6 +20,7 @@ mod expiry;
 mod field_expiry;
 mod interop;
 mod io_threads;
+mod large_replies;
 mod lazyfree;
 mod limits;
 mod memory;

@@ -323,7 +323,7 @@ fn clients_that_do_not_read_are_closed_before_the_container_is_full() {
     group.take(&node);
     let () = node.run(&["SET", "large", &"x".repeat(500_000)]).unwrap();
     let requests = redis::cmd("GET").arg("large").get_packed_command().repeat(400);
-    let mut idle: Vec<_> = (0..4).map(|_| node.connect()).collect();
+    let mut idle: Vec<_> = (0..150).map(|_| node.connect()).collect();
     idle.iter_mut().for_each(|client| client.send_packed_command(&requests).unwrap());
     until("one is closed", || node.info("evicted_clients") != "0");
     assert_eq!(node.run::<usize>(&["STRLEN", "large"]).unwrap(), 500_000);

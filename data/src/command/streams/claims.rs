@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{end, id, ids, no_group, reply_entry, reply_id, since, start, stream_and_group};
+use super::{count_delivery, end, id, ids, no_group, reply_entry, reply_id, since, start, stream_and_group};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
 use crate::keyspace::value::Stream;
 use crate::keyspace::value::stream::{Group, StreamId};
@@ -268,6 +268,11 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let now = ctx.now;
     let options = Options::parse(args, 5 + ids.len(), now as i64)?;
     read_parts(ctx, taker.key, &ids)?;
+    if !options.just_ids
+        && let Some(stream) = ctx.keyspace.peek_as::<Stream>(ctx.at(), taker.key)?
+    {
+        count_delivery(&mut ctx.reply.meter(), ids.iter().filter_map(|id| stream.get(*id)))?;
+    }
     if options.last > StreamId::MIN {
         let moved = taker.change(ctx, |group| {
             let moves = options.last > group.last;
@@ -365,6 +370,9 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             }
         }
         next = pending.next().map(|(id, _)| *id);
+        if !just_ids {
+            count_delivery(&mut ctx.reply.meter(), taken.iter().filter_map(|(id, _)| stream.get(*id)))?;
+        }
     }
     taker.see(ctx, false)?;
     finish(ctx, taker, now, &taken, &gone)?;

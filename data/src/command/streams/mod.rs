@@ -12,7 +12,7 @@ use super::{CommandError, DataHandler};
 use crate::keyspace::value::Stream;
 use crate::keyspace::value::stream::{Entry, Group, StreamId};
 use crate::keyspace::{At, Keyspace};
-use crate::resp::Reply;
+use crate::resp::{Meter, Reply, Shortfall};
 
 crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
@@ -214,6 +214,21 @@ fn reply_id(reply: &mut Reply<'_>, id: StreamId) {
 fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
     reply.array(2);
     reply_id_and_fields(reply, entry);
+}
+
+/// Counts the memory for delivering entries to a consumer, and fails as soon as they do not fit.
+fn count_delivery<'e>(
+    meter: &mut Meter,
+    mut entries: impl Iterator<Item = Entry<'e>>,
+) -> Result<(), Shortfall> {
+    /// The id in the reply, in the pending entries list and in the replication stream.
+    const PER_ENTRY: usize = 384;
+    const PER_FIELD: usize = 16;
+    entries.try_for_each(|entry| {
+        let bytes: usize = entry.fields().map(|(field, value)| field.len() + value.len() + PER_FIELD).sum();
+        // The reply may be copied as it grows.
+        meter.add(PER_ENTRY + 2 * bytes)
+    })
 }
 
 fn reply_id_and_fields(reply: &mut Reply<'_>, entry: &Entry<'_>) {

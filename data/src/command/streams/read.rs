@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::claims::Taker;
 use super::{
-    id, no_group, reply_entries, reply_entry, reply_id, reply_id_and_fields, since, stream_and_group,
+    count_delivery, id, no_group, reply_entries, reply_entry, reply_id, reply_id_and_fields, since,
+    stream_and_group,
 };
 use crate::command::{Args, CommandError, CommandResult, Ctx, Wait};
 use crate::keyspace::value::Stream;
@@ -221,6 +222,7 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     for (key, from) in request.keys.iter().zip(&starts) {
         read_parts(ctx, &request, key, *from)?;
     }
+    ensure_delivery(ctx, &request, &starts)?;
     let (mut found, mut retry_ms, now) = (Vec::new(), None, ctx.now);
     for (key, from) in request.keys.iter().zip(&starts) {
         let Some(taker) = request.taker(key) else { continue };
@@ -245,6 +247,27 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         match from {
             From::New => deliver(ctx, taker, &request)?,
             From::Entry(from) => show_pending(ctx, taker, from, request.count)?,
+        }
+    }
+    Ok(())
+}
+
+/// Checks that there is memory for all entries that `XREADGROUP` will deliver, before any group changes.
+fn ensure_delivery(ctx: &Ctx<'_>, request: &Request<'_>, starts: &[From]) -> CommandResult {
+    let Some((group, consumer)) = request.reader else { return Ok(()) };
+    let mut meter = ctx.reply.meter();
+    for (key, from) in request.keys.iter().zip(starts) {
+        let Some(stream) = ctx.keyspace.peek_as::<Stream>(ctx.at(), key)? else { continue };
+        let Some(group) = stream.group(group) else { continue };
+        if let From::Entry(from) = from {
+            let own = group.consumer(consumer).zip(from.next());
+            let ids = own.into_iter().flat_map(|(own, from)| own.pending().range(from..));
+            count_delivery(&mut meter, ids.take(request.count).filter_map(|id| stream.get(*id)))?;
+        } else {
+            let claimed = request.claim.map(|least| claims(stream, group, least, ctx.now, request.count));
+            let claimed = claimed.into_iter().flatten().filter_map(|(_, id, _)| stream.get(id));
+            let new = group.last.next().into_iter().flat_map(|from| stream.entries(from, StreamId::MAX));
+            count_delivery(&mut meter, claimed.chain(new).take(request.count))?;
         }
     }
     Ok(())

@@ -180,6 +180,8 @@ pub struct Client {
     pub(super) sends_long: bool,
     /// How many bytes the output had when it was last written completely.
     pub(super) last_output: u32,
+    /// No further request runs while more than this many bytes of replies are unsent.
+    pub(super) output_pause: u32,
     /// The client is in the list of clients to write to.
     pub queued: bool,
     /// When the client connected.
@@ -270,6 +272,7 @@ impl Client {
             is_brief: true,
             sends_long: false,
             last_output: 0,
+            output_pause: super::input::output_pause(),
             queued: false,
             since: now,
             active: now,

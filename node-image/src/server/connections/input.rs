@@ -37,6 +37,12 @@ const LARGE_CHUNK: usize = 1024 * 1024;
 const BEGUN: usize = READ_CHUNK / 2;
 /// If a client has more unwritten output than this, its next requests wait.
 const OUTPUT_PAUSE: usize = 16 * 1024 * 1024;
+
+/// [`OUTPUT_PAUSE`], or less in a small container, so that a long pipeline is paused before its replies are refused.
+pub(super) fn output_pause() -> u32 {
+    let share = crate::memory::budget::container_limit().map_or(OUTPUT_PAUSE, |limit| limit / 128);
+    u32::try_from(share.min(OUTPUT_PAUSE)).unwrap_or(u32::MAX)
+}
 /// How many bytes of further requests are read from such a client. Many libraries send all requests of a pipeline
 /// before they read the first reply. Without this, both sides would wait forever.
 const AHEAD: usize = 64 * 1024 * 1024;
@@ -119,7 +125,8 @@ impl Client {
     /// Whether the client must first read its replies before more of its requests run.
     pub(super) fn is_full(&self) -> bool {
         self.rest.is_some()
-            || self.pending() > if self.user == User::Nobody { STRANGER_PAUSE } else { OUTPUT_PAUSE }
+            || self.pending()
+                > if self.user == User::Nobody { STRANGER_PAUSE } else { self.output_pause as usize }
     }
 
     /// Whether to read from a client that does not read its replies. If the client has stopped sending, it will read

@@ -9,6 +9,7 @@ use kv_core::slot::Slot;
 use super::busy::Busy;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
+use crate::memory::budget;
 use crate::names;
 use crate::resp::Protocol;
 use crate::script::{
@@ -252,9 +253,10 @@ impl Server {
         let terms = Terms { most, protocol: client.protocol, most_output };
         let lent = Lent::take(client, &mut self.execution.scripting);
         let mut result = std::mem::take(&mut self.execution.scripting.result);
+        let check = if lent.was_executing { budget::check_in_transaction } else { budget::check };
         let is_marked = client.is_proxy && !lent.was_executing;
         let first_key = given.0.iter().find(|key| !(key.is_empty() && client.is_proxy));
-        let (mut outcome, mut refusal) = (Ok(()), None);
+        let (mut outcome, mut refusal, mut wrote) = (Ok(()), None, false);
         self.atomically(|server| {
             let is_function = script.is_function;
             let mut run = Run {
@@ -271,11 +273,21 @@ impl Server {
                 first_key: first_key.map(|key| Cow::Borrowed(*key)),
             };
             outcome = script.run(given, terms, &mut run, &mut result);
+            wrote = run.wrote;
             refusal = run.refusal.filter(|_| !run.wrote);
         });
-        let outcome = self.execution.confinement.end(&mut result).unwrap_or(outcome);
+        let mut outcome = self.execution.confinement.end(&mut result).unwrap_or(outcome);
         if let Some(client) = self.clients.get_mut(key) {
             lent.give_back(client, &mut self.execution.scripting);
+            if outcome.is_ok()
+                && let Err(shortfall) =
+                    client.reply(&self.tunables).budgeted(check, false).ensure(result.len())
+            {
+                outcome = Err(shortfall.into());
+            }
+        }
+        if wrote {
+            outcome = outcome.map_err(after_writes);
         }
         self.note_written(key, before);
         let others = if self.is_busy() { self.end_busy() } else { 0 };
@@ -432,6 +444,18 @@ impl Run<'_> {
         self.wrote |= writes;
         self.changed |= changes;
         Ok(())
+    }
+}
+
+/// The error of a script that has written. Clients take `OOM` to mean that a request was rejected and can be retried,
+/// so running out of the memory budget gets another error code.
+#[cold]
+fn after_writes(error: CommandError) -> CommandError {
+    match error {
+        CommandError::Text(text) if text.starts_with("OOM this ") => CommandError::text(format!(
+            "ERR the script failed after writing, and its writes remain in effect: {text}"
+        )),
+        other => other,
     }
 }
 

@@ -73,9 +73,11 @@ impl Lent {
         self.in_flight == 0
     }
 
-    /// How many more bytes the thread may get for writing.
-    fn room(&self) -> usize {
-        if self.returns { 0 } else { WRITE_BUDGET.saturating_sub(self.in_flight) }
+    /// How many of `bytes` the thread takes now. They are copied on the way, so it takes fewer when memory is short.
+    fn accepts(&self, bytes: usize, now: std::time::Instant) -> usize {
+        let headroom = if bytes > UNTOLD { crate::memory::budget::headroom(now) } else { None };
+        let window = headroom.map_or(WRITE_BUDGET, |free| (free / 128).clamp(UNTOLD, WRITE_BUDGET));
+        if self.returns { 0 } else { bytes.min(window.saturating_sub(self.in_flight)) }
     }
 
     /// Handles a report that `count` bytes were written. `awaited` says whether this report was requested.

@@ -140,7 +140,7 @@ impl Server {
         let may_read = if throttles && client.is_applied() { 0 } else { client.may_read() };
         let sendable = client.sendable();
         let Stream::Lent(lent) = &mut client.stream else { return Sent::default() };
-        let count = sendable.min(lent.room());
+        let count = lent.accepts(sendable, self.clock.instant);
         let bytes = client.output.get(client.written..client.written + count).unwrap_or_default();
         let more = sendable > count || client.closing;
         let is_leaving = self.connections.heartbeats.contains_key(&client.id);

@@ -115,10 +115,12 @@ impl Tiering {
         rest: Option<(Box<LongReply>, ClientKey)>,
     ) -> CommandResult {
         let outcome = node.keyspace.end_command(db, spec.keys.indices(args).map(|at| args.at(at)));
-        let outcome =
-            outcome.and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
+        let outcome = outcome
+            .inspect_err(|error| self.counts.note_error(error))
+            .map_err(Into::into)
+            .and_then(|()| rest.map_or(Ok(()), |(rest, key)| self.continue_reply(node, key, rest)));
         self.counts.end_command(&self.parts);
-        Ok(outcome.inspect_err(|error| self.counts.note_error(error))?)
+        outcome
     }
 
     /// Begins to read the cold values of a client's next requests. Returns how many of them may run now. If none, the client is woken

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use kv_data::command::LongReply;
+use kv_data::command::{CommandResult, LongReply};
 
 use super::{Node, Tiering};
-use crate::keyspace::tier::Unreadable;
+use crate::memory::budget;
 use crate::resp::Reply;
 use crate::server::{Client, ClientKey, Clients, Kind};
 
@@ -35,12 +35,14 @@ impl Tiering {
         node: &mut Node<'_>,
         key: ClientKey,
         rest: Box<LongReply>,
-    ) -> Result<(), Unreadable> {
+    ) -> CommandResult {
         let client = node.clients.get_mut(key).filter(|client| !client.replies.are_muted());
         let Some(client) = client else { return Ok(()) };
         // Transactions and scripts need the whole reply now, and messages must not come in between.
         if client.session.is_some() || !matches!(client.kind, Kind::Normal) {
-            return rest.finish(&mut client.reply(node.tunables));
+            let mut reply = client.reply(node.tunables).budgeted(budget::check_in_transaction, true);
+            rest.finish(&mut reply).inspect_err(|error| self.counts.note_error(error))?;
+            return Ok(reply.status()?);
         }
         client.rest = Some(rest);
         self.long_replies.push(key);

@@ -1,13 +1,18 @@
-//! The control groups around this process, and the processors that they allow it.
+//! The CPU and memory limits that cgroups impose on this process. This crate is internal to kvcluster.
 //!
 //! Source: "Control Group v2" and "CFS Bandwidth Control" (v1) of the kernel's documentation.
 
+mod memory;
+
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use memory::{Memory, memory};
+
 /// A control group.
-pub(crate) struct Group {
-    pub(crate) folder: PathBuf,
-    pub(crate) is_v2: bool,
+struct Group {
+    folder: PathBuf,
+    is_v2: bool,
 }
 
 /// A tree of control groups, as this process sees it.
@@ -50,7 +55,7 @@ impl<'a> Tree<'a> {
 }
 
 /// The groups in which a controller can limit this process, the nearest first. `root` is the root directory of the system's files.
-pub(crate) fn around(root: &Path, controller: &str) -> Vec<Group> {
+fn around(root: &Path, controller: &str) -> Vec<Group> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let (mounts, own) = (read("proc/self/mountinfo"), read("proc/self/cgroup"));
     let mut groups = Vec::new();
@@ -63,7 +68,9 @@ pub(crate) fn around(root: &Path, controller: &str) -> Vec<Group> {
 }
 
 /// The whole processors of the lowest CPU limit; `None` if there is no limit.
-pub(crate) fn cpu_limit(root: &Path) -> Option<usize> {
+#[doc(hidden)]
+#[must_use]
+pub fn cpu_limit(root: &Path) -> Option<usize> {
     let of_group = |group: Group| {
         let files: &[_] = if group.is_v2 { &["cpu.max"] } else { &["cpu.cfs_quota_us", "cpu.cfs_period_us"] };
         let text: String = files

@@ -4,7 +4,17 @@
 
 use std::path::Path;
 
-use crate::cgroups;
+/// cgroup v1 reports "no limit" as a number near 2⁶³.
+const UNLIMITED: u64 = 1 << 60;
+
+/// The memory of a container, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// The usage at which the kernel kills a process.
+    pub limit: u64,
+    /// The part of the limit that is unused or reclaimable.
+    pub free: u64,
+}
 
 /// The names of the files in one version of control groups.
 struct Version {
@@ -30,28 +40,33 @@ const V2: Version = Version {
     kernel: None,
 };
 
-/// How many bytes each group with a limit leaves to the process. `root` is the root directory of the system's files.
-pub(super) fn free(root: &Path) -> Vec<u64> {
-    let groups = cgroups::around(root, "memory").into_iter();
-    groups.filter_map(|group| of_group(&group.folder, if group.is_v2 { &V2 } else { &V1 })).collect()
+/// The lowest limit and the least free memory among the cgroups of this process, or `None` without a limit.
+/// `root` is the root directory of the system's files.
+#[must_use]
+pub fn memory(root: &Path) -> Option<Memory> {
+    let groups = crate::around(root, "memory").into_iter();
+    groups
+        .filter_map(|group| of_group(&group.folder, if group.is_v2 { &V2 } else { &V1 }))
+        .reduce(|a, b| Memory { limit: a.limit.min(b.limit), free: a.free.min(b.free) })
 }
 
-/// How many bytes a group leaves. `None` if it has no limit.
-fn of_group(group: &Path, version: &Version) -> Option<u64> {
+/// The memory of one cgroup. `None` if it has no limit.
+fn of_group(group: &Path, version: &Version) -> Option<Memory> {
     let read = |name: &str| std::fs::read_to_string(group.join(name)).ok();
     let number = |name: &str| read(name)?.trim().parse::<u64>().ok();
-    let (limit, usage) = (number(version.limit)?, number(version.usage)?);
+    let (limit, usage) = (number(version.limit).filter(|limit| *limit < UNLIMITED)?, number(version.usage)?);
     let stat = read("memory.stat").unwrap_or_default();
     let lines = stat.lines().filter_map(|line| line.split_once(' '));
     let caches = lines.filter(|(name, _)| version.caches.contains(name));
     let caches: u64 = caches.filter_map(|(_, bytes)| bytes.trim().parse::<u64>().ok()).sum();
-    Some(limit.saturating_sub(usage.saturating_sub(caches + version.kernel.and_then(number).unwrap_or(0))))
+    let used = usage.saturating_sub(caches + version.kernel.and_then(number).unwrap_or(0));
+    Some(Memory { limit, free: limit.saturating_sub(used) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cgroups::tests::system;
+    use crate::tests::system;
 
     #[test]
     fn the_nearest_limit_counts_without_the_files_that_are_kept() {
@@ -69,7 +84,7 @@ mod tests {
             ("sys/fs/cgroup/kubepods/memory.max", "max\n"),
             ("sys/fs/cgroup/kubepods/memory.current", "9000\n"),
         ]);
-        assert_eq!(free(root.path()), [400, 1000]);
+        assert_eq!(memory(root.path()), Some(Memory { limit: 1000, free: 400 }));
     }
 
     #[test]
@@ -87,8 +102,8 @@ mod tests {
         ];
         for own in ["4:memory:/docker/a\n", "4:memory:/\n", "4:memory:/../b\n"] {
             let root = system(&[&files[..], &[("proc/self/cgroup", own)]].concat());
-            assert_eq!(free(root.path()), [150], "{own}");
+            assert_eq!(memory(root.path()), Some(Memory { limit: 700, free: 150 }), "{own}");
         }
-        assert_eq!(free(system(&[]).path()), [0; 0]);
+        assert_eq!(memory(system(&[]).path()), None);
     }
 }
