@@ -47,7 +47,7 @@ async fn answer(path: String, shared: Arc<Shared>, crew: Crew) -> health::Page {
 }
 
 /// The counts of the whole proxy: name in `PROXY INFO`, metric, help and value. The name of a counter ends with `_total`.
-fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'static str, u64); 11] {
+fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'static str, u64); 12] {
     let slots_down = lock(&shared.status).slots_down;
     [
         ("ready", "ready", "Whether the proxy should get new clients.", shared.not_ready().is_none().into()),
@@ -70,6 +70,12 @@ fn totals(shared: &Shared, stats: &Stats) -> [(&'static str, &'static str, &'sta
             "client_memory_bytes",
             "Requests and replies that the proxy holds.",
             stats.memory as u64,
+        ),
+        (
+            "memory_budget",
+            "memory_budget_bytes",
+            "The limit for requests and replies: maxMemory, or less in a small container.",
+            shared.memory_budget.load(Relaxed) as u64,
         ),
         (
             "total_connections_received",

@@ -3,7 +3,9 @@
 //! `plan`, `pipeline`, `refusal`, `freshness` and `table` decide, and do no I/O. The threads of `worker` serve clients. The
 //! thread of `watch` finds out which node is what, and tells the workers.
 
+mod budget;
 pub mod config;
+mod cost;
 mod freshness;
 mod health;
 mod net;

@@ -59,6 +59,7 @@ pub fn run(config: Config) -> Result<(), StartError> {
 /// # Errors
 /// If it cannot start.
 pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
+    crate::budget::configure_allocator();
     let config = &mut settings.config;
     config.validate()?;
     let tls = Tls::load(config)?;

@@ -102,6 +102,8 @@ pub struct Shared {
     /// Tells the watcher that a map was pushed, or that requests wait for a better one.
     pub alarm: Notify,
     pub is_ending: AtomicBool,
+    /// The most bytes of requests and replies that all workers together may hold.
+    pub memory_budget: AtomicUsize,
     pub clients: AtomicUsize,
     pub connections: AtomicU64,
     pub rejected_connections: AtomicU64,
@@ -118,6 +120,7 @@ impl Shared {
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
         Self {
+            memory_budget: AtomicUsize::new(crate::budget::current(config.max_memory)),
             config,
             splits_transactions: transactions_across_shards == TransactionsAcrossShards::Split,
             read_at_master: Written::new(read_places),

@@ -58,6 +58,8 @@ pub struct Command {
     pub handling: Handling,
     /// Whether the command changes nothing, so that it can run twice.
     pub reads_only: bool,
+    /// Whether the command takes constant or logarithmic time for each argument.
+    pub is_fast: bool,
     /// Whether the command may make its connection wait.
     pub blocks: bool,
     /// Whether the command may use keys whose places the node does not tell, as `SORT` with `STORE` does.
@@ -150,6 +152,7 @@ impl Table {
             id,
             handling,
             reads_only: !may_write && (has("readonly") || (keys.is_empty() && !has("module"))),
+            is_fast: has("fast"),
             blocks,
             runs_script,
             is_special: blocks

@@ -15,6 +15,7 @@ pub mod client;
 pub mod health;
 mod request;
 mod scanner;
+mod skipper;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -22,5 +23,7 @@ mod value;
 
 pub use request::{Command, request};
 pub use scanner::Scanner;
+#[doc(hidden)]
+pub use skipper::Skipper;
 pub use token::{BadReply, Token};
 pub use value::{Reply, Value, info_field};

@@ -13,6 +13,7 @@ use super::job::{Finish, Job, Route, Then};
 use super::link::{Expect, Lane};
 use super::links::Unready;
 use super::login::{is_login_refused, log_out};
+use super::resending;
 use super::script_errors::check_ahead;
 use super::serve::Serve;
 use super::split_transaction::smaller_jobs;
@@ -143,6 +144,9 @@ impl Hub {
         let profile = more.and_then(|more| more.profile.as_deref());
         let lane = if profile.is_some() { Lane::Check } else { lane };
         match self.link(client, profile, node, lane) {
+            Ok(_) if more.is_some_and(|more| !more.resend.allows(node)) => {
+                Step::Ends(resending::refuse(next.job))
+            }
             Ok(link) => {
                 let serial = self.links.all.get(link).map_or(0, |link| link.serial);
                 if more.and_then(|more| more.watched_on).is_some_and(|watching| watching != serial) {

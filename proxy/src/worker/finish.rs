@@ -84,6 +84,7 @@ impl Serve<'_> {
                 self.gather(reply);
                 let (parts, _) = std::mem::take(&mut self.busy.gathered);
                 let reply = merge.apply(&parts, writes, self.client.protocol());
+                drop(parts);
                 let command = self.hub.view.table.get(job.command).filter(|_| reply.starts_with(b"+"));
                 match command.map(|command| command.name.as_str()) {
                     Some("script|flush") => self.forget_scripts(),

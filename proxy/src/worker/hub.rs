@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kv_core::slot::SlotSet;
 use mio::Registry;
@@ -56,8 +57,10 @@ pub(super) struct Hub {
     pub memory: usize,
     /// The part of them that open requests take.
     pub open_memory: usize,
-    /// This worker's part of `maxMemory`.
+    /// This worker's part of the memory budget.
     pub most_memory: usize,
+    /// When a reply was last discarded for lack of memory.
+    pub discarded_at: Option<Micros>,
     /// Until then the nodes are taken to need a password.
     pub closed_until: Micros,
     /// Until then commands with keys of several slots are taken apart, even for a single shard: it has refused one.
@@ -97,7 +100,8 @@ impl Hub {
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
-            most_memory: config.max_memory / config.threads,
+            most_memory: shared.memory_budget.load(Relaxed) / config.threads,
+            discarded_at: None,
             closed_until: 0,
             splits_until: 0,
             ending: None,

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use super::blocking::{Blocking, Read};
 use super::flush::Flushed;
 use super::login::{Greeting, Profile};
+use super::resending::Resend;
 use super::split_transaction::Part;
 use crate::freshness::Micros;
 use crate::plan::{Merge, Pops};
@@ -134,6 +135,8 @@ pub(super) struct More {
     pub unchecked: Option<Vec<u8>>,
     /// The id of the first node that has got this read and has given no answer.
     pub lost_at: Option<u64>,
+    /// Where this read may go after a node has failed to answer it.
+    pub resend: Resend,
     /// The profile of the link, if it is not the client's present one.
     pub profile: Option<Rc<Profile>>,
     /// How often the job has come back without running.
@@ -164,6 +167,13 @@ impl Job {
     /// Whether the client's request goes on without the reply if no link is to be had.
     pub fn is_optional(&self) -> bool {
         matches!(&self.then, Then::Finish(finish) if matches!(**finish, Finish::Right(_)))
+    }
+
+    /// Whether the job only waits for data, or is a check by the proxy itself. Neither puts load on a node.
+    pub fn is_probe_or_wait(&self) -> bool {
+        self.traits.blocks
+            || matches!(self.route, Route::Login)
+            || self.more.as_ref().is_some_and(|more| more.profile.is_some())
     }
 
     pub fn is_transaction(&self) -> bool {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use foldhash::HashSet;
 
 use super::client::{ClientRef, consume};
+use super::memory::Discarding;
 use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::pipeline::Ticket;
@@ -106,6 +107,9 @@ pub(super) struct Link {
     pub db: i64,
     pub input: Vec<u8>,
     pub scanner: Scanner,
+    /// The share of the memory budget that the incomplete reply in `input` takes.
+    pub charged: usize,
+    pub discarding: Option<Box<Discarding>>,
     /// The scripts that were loaded on this link.
     pub scripts: HashSet<Sha>,
     /// Whether the node marks the errors of scripts.
@@ -152,6 +156,8 @@ impl Link {
             db: 0,
             input: Vec::new(),
             scanner: Scanner::default(),
+            charged: 0,
+            discarding: None,
             scripts: HashSet::default(),
             marks_scripts: false,
             refuses_until: 0,
@@ -180,6 +186,14 @@ impl Link {
     /// Whether the node may take any time for the first open request.
     pub fn is_blocked(&self) -> bool {
         matches!(self.open.front(), Some((Expect::Job { blocks: true, .. }, _)))
+    }
+
+    /// The job that the next reply belongs to, if any.
+    pub fn awaited_job(&self) -> Option<(ClientRef, Ticket)> {
+        match self.open.front()? {
+            (Expect::Job { client, ticket, .. }, _) => Some((*client, *ticket)),
+            _ => None,
+        }
     }
 
     pub fn has_unsent(&self) -> bool {

@@ -62,6 +62,8 @@ pub(super) struct Links {
     pub dirty: Vec<usize>,
     /// The links that have more to read than one turn takes.
     pub unread: Vec<usize>,
+    /// The sum of [`Link::charged`].
+    pub arriving: usize,
     by_key: HashMap<LinkKey, usize>,
     /// Why the last link of a key has failed, and until when that holds.
     failures: HashMap<LinkKey, (Unready, Micros)>,
@@ -78,6 +80,7 @@ impl Links {
             all: Slab::new(),
             dirty: Vec::new(),
             unread: Vec::new(),
+            arriving: 0,
             by_key,
             failures,
             last_serial: 0,
@@ -119,7 +122,7 @@ impl Links {
     /// Takes a link out. Its socket closes when the caller drops it.
     pub fn close(&mut self, key: &LinkKey) -> Option<Link> {
         self.failures.remove(key);
-        self.all.try_remove(self.by_key.remove(key)?)
+        self.all.try_remove(self.by_key.remove(key)?).inspect(|link| self.arriving -= link.charged)
     }
 
     /// Keeps further links of this key from being opened for a moment.

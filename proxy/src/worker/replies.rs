@@ -8,9 +8,11 @@ use kv_data::command::Args;
 
 use super::Worker;
 use super::client::{Phase, consume};
-use super::job::{Job, Route};
+use super::job::Job;
 use super::link::{Heard, Lane, LinkKey};
 use super::links::Unready;
+use super::memory::LARGE_REPLY;
+use super::resending::Resend;
 use super::script_errors::{Author, marked};
 use super::serve::Serve;
 use crate::freshness::Micros;
@@ -55,7 +57,9 @@ impl Worker {
             self.hub.now = self.hub.shared.now();
             link.heard = self.hub.now;
             link.input.extend_from_slice(self.hub.scratch.get(..count).unwrap_or_default());
-            self.take_replies(index);
+            if link.discarding.is_none() || self.discard_reply(index) {
+                self.take_replies(index);
+            }
         }
         self.hub.links.unread.push(index);
     }
@@ -74,6 +78,9 @@ impl Worker {
                 Ok(None) => {
                     consume(&mut input, taken);
                     link.input = input;
+                    if link.input.len() > LARGE_REPLY || link.charged > 0 {
+                        self.admit_reply(index);
+                    }
                     return;
                 }
                 Err(error) => return self.fail_link(index, &error.to_string()),
@@ -90,6 +97,9 @@ impl Worker {
                         let reply = instead.as_deref().unwrap_or(reply);
                         if marks_scripts || !serve.on_checked(ticket, reply, &node, index) {
                             serve.on_reply(ticket, reply, &node, index);
+                        }
+                        if reply.len() > LARGE_REPLY {
+                            serve.charge();
                         }
                     });
                 }
@@ -203,7 +213,7 @@ impl Serve<'_> {
 
     /// Ends a job with this reply.
     #[inline]
-    fn pass_on(&mut self, ticket: Ticket, reply: &[u8]) {
+    pub fn pass_on(&mut self, ticket: Ticket, reply: &[u8]) {
         self.note_write(ticket);
         if let Some(job) = self.busy.pipeline.answered(ticket, reply) {
             self.complete(job, reply);
@@ -283,6 +293,9 @@ impl Serve<'_> {
         if has_left && !access.writes && is_lost_twice(job, node) {
             return self.end_lost_twice(ticket, cause);
         }
+        if has_left && !access.writes {
+            job.more().resend = Resend::after_loss(job, node, &self.hub.view);
+        }
         if has_left && access.writes {
             job.more().cause = cause.into();
         } else {
@@ -324,10 +337,8 @@ fn has_several_slots(job: &Job, view: &View) -> bool {
 }
 
 /// Records that a node has got a read and has given no answer. Returns whether another node has done so before: the read may be the cause.
-/// Reads that wait, and the proxy's own questions, take no time.
 fn is_lost_twice(job: &mut Job, node: &Node) -> bool {
-    let is_quick = job.traits.blocks || matches!(job.route, Route::Login) || job.more().profile.is_some();
-    !is_quick && *job.more().lost_at.get_or_insert(node.id) != node.id
+    !job.is_probe_or_wait() && *job.more().lost_at.get_or_insert(node.id) != node.id
 }
 
 impl super::hub::Hub {

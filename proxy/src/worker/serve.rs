@@ -64,13 +64,19 @@ impl Serve<'_> {
         if self.client.phase != Phase::Open || self.hub.ending.is_some() || self.client.socket.has_hung_up() {
             self.approach_end();
         }
+        self.charge();
+        self.client.phase != Phase::Broken
+    }
+
+    /// Updates the worker's memory totals with what this client holds now.
+    #[inline]
+    pub fn charge(&mut self) {
         let memory = self.busy.memory() + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
         let memory = if self.busy.is_idle() && self.client.extras.is_none() { 0 } else { memory };
         self.hub.memory = self.hub.memory + memory - std::mem::replace(&mut self.client.charged, memory);
         let open = self.busy.open_memory();
         self.hub.open_memory =
             self.hub.open_memory + open - std::mem::replace(&mut self.client.charged_open, open);
-        self.client.phase != Phase::Broken
     }
 
     fn advance(&mut self) {

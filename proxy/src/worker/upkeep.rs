@@ -79,6 +79,8 @@ impl Worker {
         if is_due(&mut self.timers.sweep, now, SECOND) {
             self.sweep_clients();
             self.sweep_links();
+            self.refresh_budget();
+            self.evict_stalled_client();
             self.recount_subscribers();
             self.hub.spare.truncate(SPARE);
             self.hub.found.clear();
@@ -219,22 +221,5 @@ impl Worker {
         let linked: HashSet<u64> = self.hub.links.all.iter().map(|(_, link)| link.key.owner).collect();
         self.hub.profiles.forget_unused(|id| linked.contains(&id));
         self.hub.links.forget_failures(self.hub.now.saturating_sub(SECOND));
-    }
-
-    /// Closes the clients that hold most, until all fit into `maxMemory`.
-    #[inline]
-    pub(super) fn limit_memory(&mut self) {
-        while self.hub.memory > self.hub.most_memory {
-            let Some((_, largest)) = self.clients.iter().max_by_key(|(_, client)| client.charged) else {
-                return;
-            };
-            let peer = largest.socket.tcp.peer_addr().map(|peer| peer.to_string()).unwrap_or_default();
-            tracing::warn!(
-                "Closing client {peer}: it holds {} bytes, and all clients together more than maxMemory",
-                largest.charged
-            );
-            self.hub.stats.evicted_clients += 1;
-            self.close(largest.me);
-        }
     }
 }

@@ -7,6 +7,7 @@ mod commands;
 mod databases;
 mod faults;
 mod keys;
+mod large_replies;
 mod logins;
 mod messages;
 mod outages;

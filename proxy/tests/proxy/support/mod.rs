@@ -1,6 +1,8 @@
 //! Servers, proxies and clients for the tests. Each process ends with its value.
 
 mod client;
+#[path = "../../../../node-image/tests/support/group.rs"]
+mod group;
 mod relay;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub use client::Client;
+pub use group::Group;
 pub use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -29,6 +32,10 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 pub struct Process(pub Child);
 
 impl Process {
+    pub fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
