@@ -9,5 +9,5 @@ spec:
   storage:
     volume:
       size: 1Gi
-      # Deletes the volumes with the cluster. Retain, the default, keeps them.
+      # The volumes go with the cluster. Retain, the default, keeps them.
       retention: Delete

@@ -1,4 +1,4 @@
-# An in-memory cache with LRU eviction.
+# A cache: in memory only, with a limit, and the least recently used keys evicted.
 apiVersion: kvcluster.io/v1alpha1
 kind: KvCluster
 metadata:

@@ -1,5 +1,4 @@
-# The primary of two local sites. See docs/features/standby.md.
-# On Kubernetes, set `address` to the other site's NAME-external Service.
+# The site eu of two local clusters; docs/sites.md starts them. On Kubernetes, `address` is that of the other site's Service NAME-external.
 apiVersion: v1
 kind: Secret
 metadata:

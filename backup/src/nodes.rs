@@ -1,5 +1,4 @@
-//! Connections to the cluster's nodes, and tracking of the cluster map to find the masters. Neither depends
-//! on the operator.
+//! Connections to the nodes of the cluster, and the map that says which of them lead. No operator is needed for either.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,16 +21,16 @@ use tokio::time::{sleep, timeout};
 use crate::error::{Error, Result};
 use crate::state::{State, lock};
 
-/// Timeout for connecting and for short replies.
+/// The time for connecting, and for a short answer.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum reply size. Even the map of a thousand shards is far smaller.
+/// The longest answer. The map of a thousand shards is far shorter.
 const MOST_BYTES: usize = 64 << 20;
 
-/// Number of addresses to query for the map concurrently.
+/// How many addresses are asked for the map at a time.
 const ASKED: usize = 16;
 
-/// Reads the cluster's certificates. Returns `None` if TLS is disabled.
+/// The cluster's certificates; `None` if it has no TLS.
 pub(crate) fn bundle(settings: &Settings) -> Result<Option<Bundle>> {
     let Some(path) = &settings.tls_file else { return Ok(None) };
     match std::fs::read(path) {
@@ -53,7 +52,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Connects and authenticates. `name` is used in error messages.
+    /// Connects and logs in. `name` is for messages.
     async fn open(settings: &Settings, name: String, address: (&str, u16)) -> Result<Self> {
         let failed = |why: &dyn std::fmt::Display| Error::Node { node: name.clone(), why: why.to_string() };
         let config =
@@ -75,17 +74,18 @@ impl Link {
     pub(crate) async fn call(&self, command: &Command, limit: Duration) -> Result<Reply> {
         self.client.call(&command.finish(), limit).await.map_err(|error| match error {
             client::Error::Refused(why) if why.starts_with("ERR unknown subcommand") => {
-                self.failed("its release is too old for this feature; update spec.image")
+                self.failed("its release is too old for this; update spec.image")
             }
             error => self.failed(error),
         })
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
-        serde_json::from_slice(json).map_err(|error| self.failed(format!("cannot parse its reply: {error}")))
+        serde_json::from_slice(json)
+            .map_err(|error| self.failed(format!("its answer is not understood: {error}")))
     }
 
-    /// Sends a command and parses its JSON reply.
+    /// Sends a command whose answer is JSON.
     pub(crate) async fn ask<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         self.parse(self.call(command, TIMEOUT).await?.value().bytes())
     }
@@ -94,7 +94,7 @@ impl Link {
 pub(crate) struct Nodes {
     state: Arc<State>,
     map: Mutex<Option<Arc<ClusterMap>>>,
-    /// Shards where a request to the master has failed since the last map refresh.
+    /// The shards whose masters have failed since the map was last asked for.
     doubted: Mutex<BTreeSet<u16>>,
 }
 
@@ -107,7 +107,7 @@ impl Nodes {
         lock(&self.map).clone()
     }
 
-    /// The shards that own their data, as opposed to replicating from an external source.
+    /// The shards that have data of their own, and follow no source.
     pub(crate) fn shards(&self) -> BTreeSet<u16> {
         let map = self.map();
         let shards = map.iter().flat_map(|map| &map.shards);
@@ -117,18 +117,16 @@ impl Nodes {
     pub(crate) fn config(&self, shard: u16) -> Result<ShardConfig> {
         let config =
             self.map().and_then(|map| map.shards.iter().find(|config| config.shard == shard).cloned());
-        config.ok_or_else(|| Error::Node {
-            node: format!("shard {shard}"),
-            why: "not found in the cluster map".to_owned(),
-        })
+        config
+            .ok_or_else(|| Error::Node { node: format!("shard {shard}"), why: "no node knows it".to_owned() })
     }
 
-    /// Builds the `KV STREAM` subcommand `word` for a shard.
+    /// `KV STREAM` with this word, for a shard.
     pub(crate) fn command(&self, word: &str, shard: u16) -> Command {
         self.command_of("KV STREAM", word, shard)
     }
 
-    /// Builds the subcommand `word` of the command `name` for a shard.
+    /// The same for another command.
     pub(crate) fn command_of(&self, name: &str, word: &str, shard: u16) -> Command {
         let mut command = Command::new(name);
         command.arg(word).arg(&self.state.settings.uid.0).arg(shard);
@@ -149,8 +147,7 @@ impl Nodes {
         Err(first.unwrap_or_else(|| Error::Node { node: name, why: "its address is not known".to_owned() }))
     }
 
-    /// Keeps the map up to date. Polls one master every second, and more nodes while a master is failing.
-    /// Never returns.
+    /// Keeps the map up to date, for ever. One master is asked each second, and more nodes while a master fails.
     pub(crate) async fn follow_map(&self) {
         let (mut link, mut failures) = (None, 0_u32);
         loop {
@@ -165,7 +162,7 @@ impl Nodes {
                 failures += 1;
                 link = self.state.note("nodes", self.search(&doubted).await);
             }
-            // A failover usually completes within a few seconds.
+            // A failover is usually over within some seconds.
             let least = if failures < 30 { 2 } else { 10 };
             for tenth in 0..10 {
                 if tenth >= least && (link.is_none() || !lock(&self.doubted).is_empty()) {
@@ -185,8 +182,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Requests the map from the members of the `doubted` shards and from other nodes. After the first reply,
-    /// waits briefly for the rest.
+    /// Asks the members of these shards, and other nodes, until one has answered. The others then have a moment more.
     async fn search(&self, doubted: &BTreeSet<u16>) -> Result<Link> {
         let ask = |(host, port): (String, u16)| async move {
             let link = Link::open(&self.state.settings, format!("{host}:{port}"), (&host, port)).await?;
@@ -228,7 +224,7 @@ impl Nodes {
     }
 }
 
-/// A connection to the current master of a shard.
+/// A connection to whichever node leads a shard.
 pub(crate) struct Master {
     pub shard: u16,
     link: Option<(NodeId, Link)>,
@@ -239,7 +235,7 @@ impl Master {
         Self { shard, link: None }
     }
 
-    /// Sends a command and passes the reply to `read`. After a failure, the next call reconnects.
+    /// Sends a command, and has `read` take the answer in. After a failure the next call connects anew.
     pub(crate) async fn call<T>(
         &mut self,
         nodes: &Nodes,
@@ -249,7 +245,7 @@ impl Master {
         self.call_within(nodes, command, TIMEOUT, read).await
     }
 
-    /// Like `call`, with a custom timeout.
+    /// The same with another time limit.
     pub(crate) async fn call_within<T>(
         &mut self,
         nodes: &Nodes,
@@ -268,7 +264,7 @@ impl Master {
         outcome
     }
 
-    /// Sends a command and parses its JSON reply.
+    /// Sends a command whose answer is JSON.
     pub(crate) async fn ask<T: DeserializeOwned>(&mut self, nodes: &Nodes, command: &Command) -> Result<T> {
         self.call(nodes, command, |link, reply| link.parse(reply.value().bytes())).await
     }

@@ -1,5 +1,4 @@
-//! The listener of `kv-backup`. It receives the operator's orders, and acts as the replication source for
-//! nodes during a restore.
+//! The port of `kv-backup`: orders of the operator, and the source that nodes follow in a restore.
 
 use std::io;
 use std::sync::Arc;
@@ -23,16 +22,16 @@ use crate::nodes::{bundle, control_password};
 use crate::restore::source::{feed, info};
 use crate::state::State;
 
-/// Maximum number of unauthenticated connections.
+/// The most connections that have not logged in.
 const STRANGERS: usize = 256;
 
-/// Authentication timeout.
+/// The time for logging in.
 const LOG_IN: Duration = Duration::from_secs(5);
 
-/// Idle timeout for authenticated connections.
+/// The time between two requests afterwards.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// Maximum size of the operator's orders.
+/// The longest orders.
 const MOST_BYTES: usize = 4 << 20;
 
 /// The first byte of a TLS handshake.
@@ -49,7 +48,7 @@ enum User {
     Shard(Vec<u8>),
 }
 
-/// Accepts and serves connections forever.
+/// Answers connections for ever.
 pub(crate) async fn serve(listener: TcpListener, state: Arc<State>) {
     let (mut connections, strangers) = (JoinSet::new(), Arc::new(Semaphore::new(STRANGERS)));
     while let Ok(place) = Arc::clone(&strangers).acquire_owned().await {
@@ -61,7 +60,7 @@ pub(crate) async fn serve(listener: TcpListener, state: Arc<State>) {
     }
 }
 
-/// Accepts a TLS handshake if the peer starts one. Rejects plaintext if the nodes also require TLS.
+/// Begins TLS if the other side does. Plaintext is refused where the nodes refuse it.
 async fn secure(stream: TcpStream, state: &State) -> io::Result<Box<dyn Socket>> {
     let mut first = [0];
     stream.set_nodelay(true)?;
@@ -107,7 +106,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
         };
         drop(source);
         if let Some(file) = file.as_ref().filter(|_| args.is(0, "psync")) {
-            // If the files are replaced, disconnect so that the node syncs again.
+            // A node that has other files than the present ones must ask again.
             return tokio::select! {
                 ended = feed(&mut socket, file, args) => ended,
                 _ = sources.changed() => Ok(()),
@@ -126,7 +125,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
     }
 }
 
-/// `replid` is the replication ID for the user's shard, if its file is ready.
+/// `replid` is the history of the user's shard, if its file is ready.
 fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, reply: &mut Reply<'_>) {
     let is = |name| args.is(0, name);
     match &*user {
@@ -148,7 +147,7 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
                 Err(_) => reply.error("ERR invalid orders"),
             }
         }
-        // This source has no writers to pause for a cutover.
+        // The source has no writers that a cut-over would have to hold.
         User::Shard(_) if is("client") || (is("replconf") && !args.is(1, "kv-lineage")) => reply.ok(),
         User::Shard(_) if is("info") || is("psync") => match replid {
             Some(replid) => reply.bulk(info(replid).as_bytes()),
@@ -159,7 +158,7 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
 }
 
 fn log_in(state: &State, user: &[u8], password: &[u8]) -> Result<User, &'static str> {
-    // Compare hashes so that timing reveals nothing about the password.
+    // The time that a comparison of hashes takes says nothing about the password.
     let matches = |known: &[u8]| {
         !known.is_empty() && digest(&SHA256, known).as_ref() == digest(&SHA256, password).as_ref()
     };

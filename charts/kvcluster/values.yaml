@@ -1,4 +1,4 @@
-# Number of operator pods. One is the leader and the others stand by.
+# Operators that run at the same time. One acts, the others wait for its lease.
 replicas: 2
 
 operator:
@@ -15,10 +15,10 @@ operator:
       memory: 64Mi
     limits:
       memory: 256Mi
-  # Log filter, in RUST_LOG syntax.
+  # How much is logged, as in RUST_LOG.
   log: info
 
-# Node image for KvClusters that do not set spec.image.
+# Image of nodes whose KvCluster names none.
 node:
   image:
     repository: kvcluster/node
@@ -27,63 +27,65 @@ node:
     # Pins the image: sha256:...
     digest: ""
 
-# Manage only the KvClusters in this namespace. If empty, all namespaces are watched.
+# The one namespace whose KvClusters are taken care of. Empty: all.
 watchNamespace: ""
 
-# Webhook that receives warnings, failovers and switchovers as JSON. If the URL is confidential, store it under the key `url` of a Secret in
-# the release namespace, and set secretName instead.
+# Where each warning and each change of master is posted as JSON. A URL that holds a secret belongs into a Secret, under the
+# key `url`; that Secret is in the namespace of the release.
 notify:
   url: ""
   secretName: ""
 
-# Allow the operator to watch Kubernetes nodes, so that it can detect zones and drains.
+# Let the operator look at the machines of the Kubernetes cluster: where masters should live, and which are drained.
 watchNodes: true
 
-# Create a FlowSchema that prioritizes the operator's urgent API requests. Ignored with watchNamespace, because it is cluster-scoped.
+# Let the API server take the operator's urgent requests before those of other workloads (a FlowSchema). Not with watchNamespace: it would
+# need rights for the whole Kubernetes cluster.
 flowSchema: true
 
-# Groups that may read the operator's Lease, in addition to all service accounts. `kubectl kv` uses the Lease to detect a stale status. On
-# GKE, system:authenticated includes anyone with a Google account.
+# The groups that may read the operator's Lease, beside all service accounts. `kubectl kv` tells by it whether a status is old.
+# On GKE, system:authenticated is everybody who has a Google account.
 leaseReaders: []
 
-# Create a ValidatingAdmissionPolicy that prevents the operator from writing unrelated Secrets. Ignored with watchNamespace.
+# Let the API server refuse the operator's writes of Secrets that belong to no KvCluster (a ValidatingAdmissionPolicy). Not with
+# watchNamespace, for the same reason.
 admissionPolicy: true
 
-# Allow externalIPs on Services. Anyone who can create a KvCluster can then intercept other pods' traffic.
+# Let KvClusters give their Services externalIPs. Whoever may create a KvCluster can then divert the traffic of other pods.
 allowExternalIPs: false
 
 crds:
-  # Install the KvCluster and KvBackup CRDs. They are kept when the release is uninstalled.
+  # Install the resources KvCluster and KvBackup. They stay when the release is deleted.
   install: true
-  # Reject misspelled fields with a ValidatingAdmissionPolicy. The CRD itself preserves unknown fields so that they survive a rollback.
-  # Without the policy, the operator reports them in the Stalled condition.
+  # Refuse KvClusters with misspelt fields, by a ValidatingAdmissionPolicy. The resource itself keeps unknown fields, so that a rollback
+  # loses none. Without the policy, the operator reports them.
   refuseUnknownFields: true
 
-# See docs/operating/monitoring.md. PodMonitors and rules require the Prometheus Operator.
+# See docs/monitoring.md. PodMonitors and rules need the resources of the Prometheus Operator.
 monitoring:
   podMonitor:
     enabled: false
-    # Labels that match your Prometheus podMonitorSelector.
+    # Labels by which your Prometheus selects PodMonitors.
     labels: {}
-    # Default: the Prometheus scrape interval.
+    # Default: that of your Prometheus.
     interval: ""
   rules:
     enabled: false
-    # Labels that match your Prometheus ruleSelector.
+    # Labels by which your Prometheus selects PrometheusRules.
     labels: {}
-    # Labels added to every alert, for routing.
+    # Labels of every alert, for routing.
     alertLabels: {}
-    # Per-alert overrides, such as KvMemoryNearlyFull: {threshold: 0.8, for: 15m, severity: critical}, or {enabled: false}.
+    # Changes by alert, such as KvMemoryNearlyFull: {threshold: 0.8, for: 15m, severity: critical}, or {enabled: false}.
     overrides: {}
   dashboards:
     enabled: false
     # Where Grafana's sidecar looks for ConfigMaps. Default: the namespace of the release.
     namespace: ""
-    # Labels that the sidecar selects. Default: grafana_dashboard: "1".
+    # Labels by which it selects them. Default: grafana_dashboard: "1".
     labels: {}
     annotations: {}
 
-# The following values apply to the operator's pods. For cluster pods, use spec.imagePullSecrets and spec.scheduling.
+# From here on: for the operator's own pods. Those of a KvCluster have spec.imagePullSecrets and spec.scheduling.
 imagePullSecrets: []
 podAnnotations: {}
 podLabels: {}
@@ -94,7 +96,7 @@ affinity: {}
 extraEnv: []
 serviceAccount:
   annotations: {}
-# Set to null on platforms that assign user and group IDs, such as OpenShift.
+# null where the platform chooses user and group, as OpenShift does.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -102,5 +104,5 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# Do not set this value. It detects outdated defaults carried over by `helm upgrade --reuse-values`.
+# Do not set it: it tells these defaults from those of an older chart, which `helm upgrade --reuse-values` keeps.
 defaultsVersion: 3

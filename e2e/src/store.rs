@@ -1,5 +1,4 @@
-//! Object stores for backup tests: a directory, or a real server that listens only on loopback and has
-//! telemetry disabled.
+//! Object stores for backups: a folder, or a real server that listens on loopback only and sends no telemetry.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,9 +13,9 @@ use crate::cluster::{Error, POLL, Programs, Result};
 use crate::peer::servers::Process;
 use crate::scenario::SETTLE_WITHIN;
 
-/// The S3 access key ID and Azure account name.
+/// The access key of S3, and the account of Azure.
 pub const USER: &str = "test";
-/// The secret key, in Base64 as Azure requires.
+/// Its secret. Azure wants Base64.
 pub const SECRET: &str = "b25seSBmb3IgdGVzdHMh";
 
 const BUCKET: &str = "backups";
@@ -25,23 +24,23 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stores");
 /// The exit status of `stores/install` on a machine that cannot install a store.
 const NO_INSTALLER: i32 = 3;
 
-/// An object store. Its process and files are removed on drop.
+/// A store. It goes with its value, process and files.
 pub struct Store {
     server: Option<Process>,
     folder: TempDir,
     url: String,
     endpoint: Option<String>,
-    /// The entries of the credentials Secret.
+    /// The entries of the Secret with the credentials.
     pub credentials: Vec<(&'static str, &'static str)>,
-    /// The encryption key.
+    /// The key for encryption.
     pub key: Option<&'static str>,
 }
 
 impl Store {
-    /// Creates a store in a local directory.
+    /// A folder.
     ///
     /// # Errors
-    /// If the directory cannot be created.
+    /// If it cannot be made.
     pub fn folder() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-store-").tempdir()?;
         let objects = folder.path().join(BUCKET);
@@ -79,13 +78,12 @@ impl Store {
         command.args(flags.zip(ports).map(|(flag, port)| format!("{flag}={port}")));
         let mut create = store.curl("");
         store.serve(&mut command, create.args(["-X", "PUT"]))?;
-        // The first upload blocks until the server has created its volumes.
+        // The first object waits until the server has made its volumes.
         output(store.curl("/first").args(["-T", "users.json"]))?;
         Ok(Some(store))
     }
 
-    /// Starts `rclone serve s3`, which ignores conditional request headers. Returns `None` if it cannot be
-    /// installed.
+    /// `rclone serve s3`, which ignores the conditions of requests; `None` if it cannot be installed here.
     ///
     /// # Errors
     /// If it does not start.
@@ -100,7 +98,7 @@ impl Store {
         Ok(Some(store))
     }
 
-    /// Starts Azurite, an Azure Blob Storage emulator. Returns `None` if it cannot be installed.
+    /// Azurite, which speaks as Azure's Blob Storage does; `None` if it cannot be installed here.
     ///
     /// # Errors
     /// If it does not start.
@@ -136,7 +134,7 @@ impl Store {
         let server = self.server.insert(Process::start(command)?);
         while let Err(error) = output(request) {
             if server.runs().is_err() || began.elapsed() > SETTLE_WITHIN {
-                let output = format!("{error}; server log: {}", std::fs::read_to_string(&path)?);
+                let output = format!("{error}; it said: {}", std::fs::read_to_string(&path)?);
                 return Err(Error::Command { command: format!("{command:?}"), output });
             }
             std::thread::sleep(POLL);
@@ -144,7 +142,7 @@ impl Store {
         Ok(())
     }
 
-    /// Builds a signed curl request for a path in the S3 bucket.
+    /// A signed request of curl to an S3 server, for a path in the bucket.
     #[must_use]
     pub fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
@@ -155,27 +153,27 @@ impl Store {
         command
     }
 
-    /// The server's PID.
+    /// The process of the server.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.server.as_ref().map(Process::id)
     }
 
-    /// The path to the objects of a [directory store](Store::folder).
+    /// Where a [folder](Store::folder) has its objects.
     #[must_use]
     pub fn objects(&self) -> PathBuf {
         self.folder.path().join(BUCKET)
     }
 
-    /// The required Secrets, as (`kv-backup` flag, name, entries).
+    /// The Secrets that are needed: the flag of `kv-backup`, the name, and the entries.
     fn secrets(&self) -> impl Iterator<Item = (&str, &str, Vec<(&str, &str)>)> {
         let key = self.key.iter().map(|key| ("key", *key)).collect();
         let all = [("--credentials-dir", "store", self.credentials.clone()), ("--keys-dir", "key", key)];
         all.into_iter().filter(|(.., entries)| !entries.is_empty())
     }
 
-    /// Builds `spec.backup` or `spec.restore` by adding the store's settings to `fields`. Uses workload
-    /// identity if a server has no credentials.
+    /// `spec.backup` or `spec.restore`: these fields, and those that name the store. Without credentials, a server is reached by
+    /// workload identity.
     #[must_use]
     pub fn spec(&self, mut fields: Value) -> Value {
         let credentials = match self.credentials.is_empty() {
@@ -203,10 +201,10 @@ impl Store {
         json!({"apiVersion": "v1", "kind": "List", "items": secrets.chain([cluster]).collect::<Value>()})
     }
 
-    /// Runs `kv-backup` against this store and returns its output.
+    /// What `kv-backup` prints for these arguments and this store.
     ///
     /// # Errors
-    /// If the command fails.
+    /// What it said, if it failed.
     pub fn kv_backup(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(Programs::find()?.path("kv-backup"));
         command.args(arguments).args(["--url", &self.url]);
@@ -222,8 +220,7 @@ impl Store {
     }
 }
 
-/// Installs a store's server and returns its command. Returns `None` if it cannot be installed on this host,
-/// except in CI, where that is an error.
+/// The program of a store; `None` if this machine cannot install it, which in CI is an error.
 fn install(name: &str) -> Result<Option<Command>> {
     let said = Command::new(format!("{SCRIPTS}/install")).arg(name).stderr(Stdio::inherit()).output()?;
     match said.status.code() {
@@ -236,7 +233,7 @@ fn install(name: &str) -> Result<Option<Command>> {
     }
 }
 
-/// Finds distinct, currently unused ports.
+/// Different ports that nobody has at the moment.
 fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let (mut ports, mut held) = ([0; N], Vec::new());
     for port in &mut ports {
@@ -247,10 +244,10 @@ fn free_ports<const N: usize>() -> Result<[u16; N]> {
     Ok(ports)
 }
 
-/// Runs a command and returns its standard output.
+/// Runs a command, and returns what it printed.
 ///
 /// # Errors
-/// If the command fails.
+/// What it said, if it failed.
 pub fn output(command: &mut Command) -> Result<String> {
     let said = command.stdin(Stdio::null()).output()?;
     if said.status.success() {

@@ -1,6 +1,5 @@
-//! Clients for cutover ("turnover") tests. They write to an existing server or Redis Cluster until it pauses
-//! writes, then switch to the KvCluster that replaces it. Afterwards, every write acknowledged by either side
-//! must be present.
+//! Clients that write to a running server, or to the masters of a Redis Cluster, until that holds their writes, and then to the
+//! KvCluster that takes over from it. In the end everything that was acknowledged on either side must be there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +12,13 @@ use redis::{Connection, RedisResult};
 
 use crate::cluster::{Error, Result};
 
-/// Reply timeout, after which the client tries another server.
+/// So long does a client wait for an answer before it tries another server.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// Number of keys that the writer cycles through.
+/// Keys that are written over and over again.
 const KEYS: u64 = 1_000_003;
 /// Commands in one pipeline.
 const PIPE: usize = 1000;
-/// Number of writes that a shard must accept for its cutover to count as complete.
+/// Writes that a shard must have taken to have taken over.
 const ENOUGH: u64 = 200;
 
 /// A server.
@@ -43,12 +42,12 @@ impl Server {
     }
 }
 
-/// A set of slots, with its source server and target shard.
+/// Who has some slots before, and among whom the one is that has them afterwards.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// The slots.
     pub slots: SlotSet,
-    /// The server that owns the slots before the cutover.
+    /// The server that is taken over from.
     pub source: Server,
     /// The nodes of the shard that takes over.
     pub nodes: Vec<Server>,
@@ -73,13 +72,13 @@ impl Route {
 fn route_of(routes: &[Route], key: &str) -> Result<usize> {
     let slot = key_slot(key.as_bytes());
     let found = routes.iter().position(|route| route.slots.contains(slot));
-    found.ok_or_else(|| Error::Unexpected(format!("no route covers slot {slot}")))
+    found.ok_or_else(|| Error::Unexpected(format!("nobody has slot {slot}")))
 }
 
-/// Writes `keys` keys to the source servers, and returns them.
+/// Writes so many keys to the servers that are to be taken over from, and returns them.
 ///
 /// # Errors
-/// If a write fails.
+/// If one of them does not take its keys.
 pub fn fill(routes: &[Route], keys: u64) -> Result<BTreeMap<String, u64>> {
     let all: BTreeMap<_, _> = (0..keys).map(|n| (format!("old:{n}"), n)).collect();
     for (index, route) in routes.iter().enumerate() {
@@ -95,7 +94,7 @@ pub fn fill(routes: &[Route], keys: u64) -> Result<BTreeMap<String, u64>> {
     Ok(all)
 }
 
-/// Lists the expected keys that are missing or wrong on the target masters.
+/// Those of the keys that the masters of the shards do not have as expected.
 ///
 /// # Errors
 /// If a shard has no master.
@@ -116,16 +115,16 @@ pub fn missing(routes: &[Route], expected: &BTreeMap<String, u64>) -> Result<Vec
     Ok(missing)
 }
 
-/// The result of a cutover.
+/// What came of a turnover.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// The last acknowledged value of each key.
+    /// What was acknowledged last, by key.
     pub kept: BTreeMap<String, u64>,
-    /// The longest write outage of any shard during the cutover.
+    /// The longest time in which nobody took writes to a shard's slots, at the change of sides.
     pub gap: Duration,
 }
 
-/// A client that writes to all shards from a background thread.
+/// A client that writes to all shards by turns, on a thread of its own.
 pub struct Writer {
     taken: Vec<Arc<AtomicU64>>,
     ended: Arc<AtomicBool>,
@@ -133,7 +132,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts writing.
+    /// Writes from now on.
     #[must_use]
     pub fn start(routes: Vec<Route>) -> Self {
         let ended = Arc::<AtomicBool>::default();
@@ -144,20 +143,20 @@ impl Writer {
         Self { taken, ended, thread }
     }
 
-    /// Whether every shard of the KvCluster is accepting writes.
+    /// Whether every shard of the KvCluster takes writes.
     #[must_use]
     pub fn has_turned_over(&self) -> bool {
         self.taken.iter().all(|taken| taken.load(Ordering::SeqCst) >= ENOUGH)
     }
 
-    /// Waits for the cutover to complete, then stops writing.
+    /// Waits for that, and ends the writes.
     ///
     /// # Errors
-    /// If that takes longer than `within`.
+    /// If it takes longer than `within`.
     pub fn finish(self, within: Duration) -> Result<Outcome> {
         let began = Instant::now();
         while !self.has_turned_over() && began.elapsed() < within && !self.thread.is_finished() {
-            thread::sleep(Duration::from_millis(20)); // polling interval
+            thread::sleep(Duration::from_millis(20)); // between two looks
         }
         let whole = self.has_turned_over();
         self.ended.store(true, Ordering::SeqCst);
@@ -167,7 +166,7 @@ impl Writer {
     }
 }
 
-/// Writes until stopped. Unacknowledged writes are not retried.
+/// Writes without end. What nobody acknowledged is followed by a write of another key.
 fn write(routes: &[Route], mut lanes: Vec<Lane>, ended: &AtomicBool) -> Result<Outcome> {
     let mut kept = BTreeMap::new();
     for n in 0.. {
@@ -191,10 +190,10 @@ struct Lane {
     route: Route,
     connection: Option<Connection>,
     at_source: bool,
-    /// Index of the target node to try.
+    /// Which of the nodes is tried.
     turn: usize,
     taken: Arc<AtomicU64>,
-    /// Time of the source's last accepted write. `arrived` is that of the KvCluster's first.
+    /// The last write that the source took, and the first one of the KvCluster.
     left: Option<Instant>,
     arrived: Option<Instant>,
 }
@@ -220,9 +219,9 @@ impl Lane {
             }
             (false, _) => {
                 self.connection = None;
-                // Never return to the source after writing to the KvCluster.
+                // Whoever has written to the KvCluster never goes back.
                 self.at_source = !self.at_source && self.arrived.is_none();
-                // Try the next node, since only the master accepts writes.
+                // Only one of the nodes takes writes.
                 self.turn += usize::from(!self.at_source);
             }
         }

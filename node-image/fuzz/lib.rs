@@ -1,4 +1,4 @@
-//! The checks that the fuzzers run. The node's regular tests run the same checks on different inputs.
+//! What the fuzzers check. The ordinary tests of the node check the same, on other inputs.
 
 #[path = "../tests/fuzz/checks/mod.rs"]
 pub mod checks;

@@ -1,4 +1,4 @@
-//! Writes each fuzzer's seeds to `corpus/FUZZER/` under the given directory.
+//! Writes the seeds of each fuzzer to `corpus/FUZZER/` in the directory that is named.
 
 use std::path::Path;
 

@@ -1,6 +1,5 @@
-//! Sends keys to other servers for `MIGRATE`. Each target has its own thread (a *courier*), so only the
-//! requesting client waits for the network. The thread reuses its connection for later batches of keys
-//! (*parcels*).
+//! Carrying keys to other servers for `MIGRATE`: a thread for each target, so that nobody but the client that asked waits
+//! for the network. It keeps its connection for the next keys.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -9,46 +8,45 @@ use std::time::Duration;
 
 use crate::outside::{self, Address, Connection, OutsideError, connect};
 
-/// A batch of keys to migrate.
+/// Keys on their way.
 #[derive(Debug)]
 pub struct Parcel {
-    /// Identifies the batch in its [`Receipt`].
+    /// Names it in the receipt.
     pub id: u64,
-    /// Credentials for the target, if it requires any.
+    /// The login at the target; `None` if it needs none.
     pub login: Option<outside::Login>,
-    /// The certificates to use if the target requires TLS.
+    /// The certificates for a target that speaks TLS.
     pub tls: Option<crate::tls::Identity>,
     /// The target's database.
     pub db: u64,
-    /// Timeout for connecting and for each read and write.
+    /// How long connecting, and each step of writing and reading, may take.
     pub timeout: Duration,
-    /// The encoded requests, one per key.
+    /// A request for each key.
     pub requests: Vec<u8>,
-    /// Number of requests.
+    /// How many.
     pub count: usize,
 }
 
-/// The result of sending a batch.
+/// What became of a parcel.
 #[derive(Debug)]
 pub struct Receipt {
-    /// The batch id.
+    /// Which one.
     pub id: u64,
-    /// Whether the target accepted each key, in request order. Keys whose outcome is unknown are omitted.
+    /// Which of the keys the target has taken, in their order; those of which nothing is known are missing.
     pub taken: Vec<bool>,
-    /// The error for the client, if anything failed.
+    /// What the client is told if not all went well.
     pub error: Option<String>,
 }
 
-/// Handle to the thread that sends batches to one target. When it is dropped, the thread finishes the queued
-/// batches and exits.
+/// A thread that carries parcels to one target. It ends when this is dropped, after those that it has.
 #[derive(Debug)]
 pub struct Courier(Sender<Parcel>);
 
 impl Courier {
-    /// Spawns the thread, which calls `tell` with the result of each batch.
+    /// Starts one; `tell` is called from the thread with what becomes of each parcel.
     ///
     /// # Errors
-    /// Fails if the thread cannot be spawned.
+    /// If no thread can be started.
     pub fn start(address: (String, u16), tell: impl Fn(Receipt) + Send + 'static) -> io::Result<Self> {
         let (sender, parcels) = mpsc::channel();
         let run = move || Thread { address, line: None }.run(&parcels, &tell);
@@ -56,13 +54,13 @@ impl Courier {
         Ok(Self(sender))
     }
 
-    /// Queues a batch.
+    /// Has it carry one more.
     pub fn send(&self, parcel: Parcel) {
-        let _ = self.0.send(parcel); // the thread outlives this handle
+        let _ = self.0.send(parcel); // the thread lives as long as this does
     }
 }
 
-/// A connection with its current credentials and selected database.
+/// A connection, and what was said on it.
 struct Line {
     connection: Connection,
     login: Option<outside::Login>,
@@ -74,10 +72,9 @@ struct Thread {
     line: Option<Line>,
 }
 
-/// Why a transfer failed. The messages match those of Redis.
+/// Why keys did not get there, in the words of Redis.
 enum Failure {
-    /// No key was accepted, possibly because the cached connection had been closed. Retrying on a new
-    /// connection may succeed.
+    /// Nobody took a byte, perhaps since the connection of before was closed: another one may help.
     Stale(&'static str),
     Broken(&'static str),
     Refused(String),
@@ -126,7 +123,7 @@ impl Thread {
         }
     }
 
-    /// Sends all keys and records which were accepted. Returns the target's first error reply, if any.
+    /// Sends all keys, and notes which of them were taken. Returns the first error that the target answered with.
     fn carry(&mut self, parcel: &Parcel, taken: &mut Vec<bool>) -> Result<Option<String>, Failure> {
         let line = self.line_for(parcel)?;
         line.connection.send(&parcel.requests)?;
@@ -145,12 +142,12 @@ impl Thread {
         Ok(refused)
     }
 
-    /// Returns an authenticated connection to the target with the database selected.
+    /// A connection to the target, logged in, with the database selected.
     fn line_for(&mut self, parcel: &Parcel) -> Result<&mut Line, Failure> {
         let present = self.line.take().filter(|line| line.login == parcel.login);
         let mut line = match present {
             Some(mut line) => {
-                // Authenticate again, because the target's password may have changed.
+                // The target may have another password by now.
                 if let Some(login) = &line.login {
                     line.connection.set_timeout(parcel.timeout).map_err(|_| Failure::Broken(CONNECTING))?;
                     line.connection.call(&login.words())?;
@@ -176,6 +173,6 @@ fn told(answer: String) -> String {
     format!("ERR Target instance replied with error: {}", answer.trim_start_matches('-'))
 }
 
-/// A username (`None` for the default user) and a password.
+/// A user, unless it is the default one, and a password.
 #[deprecated(note = "use `outside::Login`")]
 pub type Login = Option<(Option<Vec<u8>>, Vec<u8>)>;

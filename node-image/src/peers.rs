@@ -1,10 +1,8 @@
-//! Polls the other nodes in the shard. Each peer has its own thread, so a hung peer does not delay the
-//! others.
+//! Asking the other nodes of the shard how they are: a thread for each, so that one that hangs holds up nobody.
 //!
-//! A thread passes each reply to the data thread along with the time of the request, which is when the
-//! master's lease starts ([`kv_core::lease`]). It does not poll again until the data thread has consumed the
-//! reply. A node with a stuck data thread therefore stops polling, and its lease expires. A node that is
-//! merely busy keeps its lease through heartbeats.
+//! What a thread sends the data thread is what it was answered, and when it had asked: an answer grants a master its
+//! lease from then on ([`kv_core::lease`]). It asks again when the data thread has taken that in: a node whose data thread is
+//! stuck is silent to the others, and its lease runs out. One that is only busy is kept by its heartbeats.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,14 +18,14 @@ use kv_core::terms::TermHistory;
 
 use crate::outside::{Address, Connection, OutsideError, connect};
 
-/// Initial retry delay for a peer whose configuration is older than ours, doubled on each attempt. The peer
-/// is about to receive the new configuration, and a new master accepts no writes until that is confirmed.
+/// How soon a node is asked again whose config is older than the one that it is asked under; each time twice as late. It
+/// is about to be told, and a new master takes no writes until it has said that it was.
 const SOON: Duration = Duration::from_millis(4);
 
-/// Interval for checking whether the data thread has consumed a reply.
+/// How soon to look again whether the data thread has taken in an answer.
 const UNTAKEN: Duration = Duration::from_millis(20);
 
-/// A monotonic clock in milliseconds that keeps running while the host is suspended.
+/// Milliseconds of a clock that counts the time during which the machine is suspended, too.
 #[must_use]
 pub fn clock_ms() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
@@ -35,54 +33,54 @@ pub fn clock_ms() -> u64 {
     seconds.unwrap_or(0).saturating_mul(1000).saturating_add(nanos.unwrap_or(0) / 1_000_000)
 }
 
-/// A peer to poll, and the request parameters.
+/// Whom to ask, and what for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The peer's address.
+    /// Where the node is.
     pub address: Address,
-    /// This node's cluster UID.
+    /// The asking node's cluster.
     pub uid: ClusterUid,
-    /// This node's shard.
+    /// Its shard.
     pub shard: u16,
-    /// This node's id.
+    /// Its id.
     pub me: NodeId,
-    /// The epoch of this node's configuration, or 0 once it has stepped down.
+    /// The epoch of its config; 0 once it has stepped down.
     pub epoch: Epoch,
-    /// Polling interval.
+    /// How often to ask.
     pub interval: Duration,
-    /// Reply timeout.
+    /// How long an answer may take.
     pub timeout: Duration,
 }
 
-/// The result of polling a peer.
+/// What came of a question.
 #[derive(Debug)]
 pub struct Answer {
-    /// The peer's id.
+    /// Who was asked.
     pub id: NodeId,
-    /// When the request was sent, according to [`clock_ms`].
+    /// When, by [`clock_ms`].
     pub asked_ms: u64,
-    /// The epoch sent in the request. A peer at a different epoch does not grant the lease.
+    /// As what epoch's node: who is of another one is not bound by the question.
     pub epoch: Epoch,
-    /// The peer's report, or the reason why there is none.
+    /// What it answered, or why it did not.
     pub report: Result<Box<NodeReport>, Trouble>,
-    /// The term history from the peer's report.
+    /// The term history in its report.
     pub(crate) terms: TermHistory,
-    /// Dropped with the result, which signals that the data thread has consumed it.
+    /// Goes with the answer: the data thread has taken it in.
     _untaken: Arc<()>,
 }
 
-/// The polling threads. When this is dropped, each exits after its current request.
+/// The threads that ask. They end when this is dropped, each after the question that it is at.
 #[derive(Debug, Default)]
 pub struct Peers {
     asking: BTreeMap<NodeId, (Target, Sender<Target>)>,
 }
 
 impl Peers {
-    /// Replaces the set of polled peers. New and changed targets are polled immediately. The threads call
-    /// `tell` with each result.
+    /// Asks exactly these nodes from now on, and those at once of which anything is new. `tell` is called from the threads
+    /// with what comes of it.
     ///
     /// # Errors
-    /// Fails if a thread cannot be spawned.
+    /// If a thread cannot be started.
     pub fn ask(
         &mut self,
         targets: BTreeMap<NodeId, Target>,
@@ -144,8 +142,8 @@ fn is_behind(report: &NodeReport, epoch: Epoch) -> bool {
     report.config.as_ref().is_none_or(|config| config.epoch < epoch)
 }
 
-/// Polls the peer, retrying on a new connection if the existing one fails, because only a new connection
-/// reveals why a node is not responding. Also returns the time of the last attempt.
+/// Asks once, and if a connection of before is of no use any more, once more over a new one: only that tells why a node does
+/// not answer. Returns when it was asked that.
 fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pong, Trouble>) {
     let asked_ms = clock_ms();
     if let Some(present) = connection {
@@ -172,12 +170,12 @@ fn ping(connection: &mut Connection, target: &Target) -> Result<Pong, OutsideErr
     Ok((serde_json::from_slice(&json)?, TermHistory::in_report(&json)))
 }
 
-/// Whether the node replied, but with an error or something unexpected.
+/// Whether the node answered, and not with what was asked for.
 fn is_answer(error: &OutsideError) -> bool {
     matches!(error, OutsideError::Refused(_) | OutsideError::Unexpected(_))
 }
 
-/// Infers the peer's state from an error on a new connection.
+/// What an error on a new connection says of the node.
 fn trouble(error: &OutsideError) -> Trouble {
     match error {
         OutsideError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -202,7 +200,7 @@ mod tests {
     use super::*;
     use crate::outside::Login;
 
-    /// Replies to one request with this text, and returns the request's arguments.
+    /// Answers one request with this text, and returns its words.
     fn answer(connection: &mut BufReader<TcpStream>, text: &str) -> Vec<String> {
         let mut line = String::new();
         connection.read_line(&mut line).unwrap();

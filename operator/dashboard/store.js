@@ -1,8 +1,8 @@
-// The page state, and the event handling that updates it.
+// All that the page knows, and how events change it.
 
 import { Samples } from "./samples.js";
 
-/** State for the displayed cluster. It is discarded when the user switches clusters. */
+/** What belongs to the cluster that is shown. It is forgotten when another one is. */
 class Shown {
   /** @type {Cluster | undefined} */
   cluster;
@@ -15,30 +15,30 @@ class Shown {
   /** @type {{answer?: Archive, error?: string}} */
   backups = {};
   samples = new Samples();
-  /** When the page first saw the current migration, and the migrated and total slot counts at that time.
+  /** When the page first saw the present moves, and how many of how many slots had moved by then.
    * @type {{time: number, done: number, all: number} | undefined} */
   movesBegan;
-  /** If set, only this shard's nodes are queried. @type {number | undefined} */
+  /** The only shard whose nodes are asked. @type {number | undefined} */
   shard;
-  /** The expanded shard in a large cluster's topology. @type {number | undefined} */
+  /** The shard that is opened in the picture of a large cluster. @type {number | undefined} */
   opened;
   scansAll = false;
 }
 
 export const state = {
   title: "",
-  /** When the last server event arrived. */
+  /** When the server was last heard. */
   heardAt: Date.now(),
   /** @type {Summary[] | null} */
   clusters: null,
-  /** Why the server's own data is stale. @type {string | null} */
+  /** Why the server's own knowledge is out of date. @type {string | null} */
   problem: null,
   shown: new Shown(),
 };
 
 export const changes = new EventTarget();
 
-/** Applies a state change and schedules a redraw. @param {() => unknown} [change] */
+/** Changes something, and has the page drawn again. @param {() => unknown} [change] */
 export function update(change) {
   change?.();
   changes.dispatchEvent(new Event("change"));
@@ -48,7 +48,7 @@ export function forgetCluster() {
   state.shown = new Shown();
 }
 
-/** Limits queries to one shard, or queries all shards if undefined. @param {number | undefined} shard */
+/** Asks only the nodes of one shard, or of all. @param {number | undefined} shard */
 export function askShard(shard) {
   Object.assign(state.shown, { shard, asked: {}, replies: {}, samples: new Samples(), scansAll: false });
 }
@@ -94,7 +94,7 @@ function noteMoves(cluster) {
 }
 
 /**
- * The latest reply on a topic from each queried node, except nodes whose latest query failed.
+ * The last answers on a topic, of the nodes that are asked and have not failed since.
  * @template {Topic} T
  * @param {T} topic
  */

@@ -1,5 +1,4 @@
-//! Writes man pages and shell completions for `kv-operator` and `kubectl kv` to a directory. Usage:
-//! `manual DIRECTORY`.
+//! Writes man pages and shell completions of `kv-operator` and `kubectl kv` into a folder: `manual FOLDER`.
 
 use std::io;
 use std::path::PathBuf;

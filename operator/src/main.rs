@@ -1,4 +1,4 @@
-//! The `kv-operator` binary.
+//! The `kv-operator` program.
 
 use std::process::ExitCode;
 

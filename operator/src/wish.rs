@@ -1,6 +1,5 @@
-//! Switchover requests ("wishes"). A request is a per-shard annotation on the KvCluster that names the
-//! desired master. The operator removes it once that node is master, or if the shard has no such node. Until
-//! then it stays pending unless the user withdraws it.
+//! Users' wishes for a master: an annotation of the KvCluster for each shard. The operator removes it when the node
+//! leads, or if the shard has no such node. Until then the wish stays, unless the user takes it back.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +8,16 @@ use crate::object::ObjectMeta;
 use crate::crd::{KvClusterStatus, NodeHealth, ShardStatus};
 use kv_core::shard::Role;
 
-/// Prefix of the annotation name, followed by the shard index.
+/// The beginning of the annotation's name. The index of the shard follows.
 const PREFIX: &str = "kvcluster.io/switchover-";
 
-/// Name of the switchover annotation for a shard.
+/// The name of the annotation with the wish for a shard.
 #[must_use]
 pub fn annotation(shard: u16) -> String {
     format!("{PREFIX}{shard}")
 }
 
-/// The requested master of each shard, read from an object's annotations.
+/// The wishes of an object: by shard, the name of the node that is to lead.
 #[must_use]
 pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
     let of = |(key, value): (&String, &String)| {
@@ -28,7 +27,7 @@ pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
     meta.annotations.iter().flatten().filter_map(of).collect()
 }
 
-/// Why no switchover target could be chosen.
+/// Why nobody can be asked to lead.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum NobodyToAsk {
     /// There is no such shard.
@@ -39,17 +38,17 @@ pub enum NobodyToAsk {
     NoNode {
         /// The shard.
         shard: u16,
-        /// The requested node.
+        /// The node that was asked for.
         node: String,
         /// The nodes of the shard.
         nodes: Vec<String>,
     },
     /// No replica is in sync.
-    #[error("shard {0} has no replica that is ready to become master")]
+    #[error("shard {0} has no replica that is ready to lead")]
     NoReplica(u16),
 }
 
-/// Chooses the switchover target: `to` if given, otherwise the ready replica with the least lag.
+/// The node to ask: `to`, or otherwise the ready replica with the smallest lag.
 ///
 /// # Errors
 /// If there is no such node.
@@ -71,7 +70,7 @@ pub fn successor(status: &KvClusterStatus, shard: u16, to: Option<&str>) -> Resu
     best.map(|node| node.name.clone()).ok_or(NobodyToAsk::NoReplica(shard))
 }
 
-/// Whether this node is the shard's master, according to the status.
+/// Whether this node leads the shard, according to the status.
 #[must_use]
 pub fn leads(status: &KvClusterStatus, shard: u16, node: &str) -> bool {
     let found = status.shards.iter().find(|one| one.index == shard);

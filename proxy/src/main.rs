@@ -1,4 +1,4 @@
-//! The `kv-proxy` binary.
+//! The program `kv-proxy`.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -7,32 +7,30 @@ use std::process::ExitCode;
 use clap::Parser;
 use kv_proxy::config::{Listen, ReadFrom, Settings};
 
-/// Presents a KvCluster, a Redis Cluster, or a master with replicas as a single server to non-cluster-aware
-/// clients.
+/// One address in front of a KvCluster, a Redis Cluster, or a master with replicas, for clients that know only a single server.
 ///
-/// Command-line options override the configuration file. See reference/proxy.md in the manual for all
-/// settings.
+/// Options replace what the file says. The page proxy.md of the manual lists all settings.
 #[derive(Debug, Parser)]
 #[command(version = kv_core::commit::version())]
 struct Options {
-    /// Seed node addresses, as HOST:PORT
+    /// Addresses of some nodes, as HOST:PORT
     nodes: Vec<String>,
-    /// Configuration file, in YAML or JSON
+    /// A file with settings, in YAML or JSON
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Listen address for clients [default: 127.0.0.1:6380]
+    /// Address for clients [default: 127.0.0.1:6380]
     #[arg(long, value_name = "IP:PORT")]
     listen: Vec<Listen>,
-    /// Listen address for /livez, /readyz and /metrics
+    /// Address for /livez, /readyz and /metrics
     #[arg(long, value_name = "IP:PORT")]
     health_listen: Vec<Listen>,
-    /// Which nodes serve reads [default: Master]
+    /// Which nodes answer reads [default: Master]
     #[arg(long, value_name = "NODES", ignore_case = true)]
     reads_from: Option<ReadFrom>,
-    /// Password that the proxy uses for topology discovery
+    /// Password with which the proxy itself asks the nodes for their roles
     #[arg(long, env = "KV_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Number of worker threads [default: 1]
+    /// Threads that serve clients [default: 1]
     #[arg(long)]
     threads: Option<usize>,
 }

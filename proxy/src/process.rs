@@ -1,4 +1,4 @@
-//! Process startup and shutdown, and accepting connections.
+//! The start and the end of the process, and new connections.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -19,19 +19,19 @@ use crate::view::{Kind, View};
 use crate::worker::{self, Crew, Ending};
 use crate::{health, watch};
 
-/// The listen backlog.
+/// How many connections the system holds until the proxy takes them.
 const BACKLOG: u32 = 8192;
 
-/// Why the proxy failed to start.
+/// Why the proxy does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration is invalid.
+    /// The settings cannot work.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A certificate or a key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// An address is in use, or is not available on this host.
+    /// An address is in use, or not one of this machine.
     #[error("cannot listen on {address} ({setting}): {source}")]
     Listen {
         /// The name of the setting.
@@ -41,32 +41,30 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
-    /// A thread or event queue could not be created.
+    /// The system provides no thread or event queue.
     #[error("cannot start: {0}")]
     System(#[from] io::Error),
 }
 
-/// Runs the proxy until it is stopped by SIGTERM or SIGINT.
+/// Runs a proxy until SIGTERM or SIGINT has ended it.
 ///
 /// # Errors
-/// If the proxy cannot start.
+/// If it cannot start.
 pub fn run(config: Config) -> Result<(), StartError> {
     run_with(config.into())
 }
 
-/// Like [`run`], but takes the complete settings.
+/// Like [`run`], with all settings.
 ///
 /// # Errors
-/// If the proxy cannot start.
+/// If it cannot start.
 pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
-    crate::budget::configure_allocator();
     let config = &mut settings.config;
     config.validate()?;
     let tls = Tls::load(config)?;
     tracing::info!("kv-proxy is starting, version {}", kv_core::commit::version());
     config.max_clients = fit_clients(config.max_clients);
-    // Abort on panic. A dead worker would leave its clients hanging, whereas a restarted process can serve
-    // them.
+    // A worker that has ended would leave its clients hanging. A new process serves them again.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -78,8 +76,7 @@ pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
     outcome
 }
 
-/// Raises the open file limit to its maximum. Returns how many clients that allows, reserving a quarter for
-/// node connections.
+/// Takes all the files that the process may have. Returns how many clients they allow, if a quarter is left for links.
 fn fit_clients(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
@@ -114,13 +111,13 @@ fn listen(setting: &'static str, addresses: &[Listen]) -> Result<Vec<TcpListener
 async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     let config = &shared.config;
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    // Ignore SIGHUP, so that closing the terminal does not stop the proxy.
+    // A closed terminal does not end a server.
     let _hangups = signal(SignalKind::hangup())?;
     let (listeners, health) =
         (listen("listen", &config.listen)?, listen("healthListen", &config.health_listen)?);
     let view = Arc::new(View::new(Vec::new(), Kind::default(), Arc::new(Table::minimal())));
     let crew = worker::start(&shared, &view, |error| {
-        tracing::error!("A worker thread cannot poll its sockets: {error}");
+        tracing::error!("A thread cannot wait for its sockets: {error}");
         std::process::exit(1);
     })?;
     tokio::spawn(watch::watch(Arc::clone(&shared), crew.clone(), view));
@@ -139,7 +136,7 @@ async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     signalled(&mut signals).await;
     shared.is_ending.store(true, Relaxed);
     tracing::info!(
-        "Shutdown requested; serving for another {:?}, then closing each client between requests",
+        "Asked to end; serving for {:?}, then closing each client between two requests",
         config.linger
     );
     let orderly = async {
@@ -150,7 +147,7 @@ async fn serve(shared: Arc<Shared>) -> Result<(), StartError> {
     };
     tokio::select! {
         () = orderly => {}
-        () = signalled(&mut signals) => tracing::warn!("Received a second shutdown signal; exiting immediately"),
+        () = signalled(&mut signals) => tracing::warn!("Asked to end again; ending at once"),
     }
     Ok(())
 }
@@ -172,7 +169,7 @@ async fn drain(shared: &Shared, crew: &Crew) {
     }
     match shared.clients.load(Relaxed) {
         0 => tracing::info!("All clients are closed"),
-        count => tracing::warn!("{count} clients still had requests in flight after drainTimeout"),
+        count => tracing::warn!("{count} clients still had open requests after drainTimeout"),
     }
 }
 
@@ -195,13 +192,13 @@ async fn accept(
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
-                    tracing::warn!("Cannot accept a connection: {error}; retrying");
+                    tracing::warn!("Cannot take a connection: {error}; going on to try");
                 }
                 sleep(Duration::from_millis(20)).await;
             }
         }
     }
-    // Drain the backlog, because the kernel has already completed these clients' handshakes.
+    // The system has already told these clients that they are connected.
     for _ in 0..BACKLOG {
         let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await else { break };
         hand_over(stream, &shared, &crew);
@@ -230,14 +227,11 @@ async fn renew_certificates(shared: Arc<Shared>) {
                 last_error = None;
                 if let Some(renewed) = renewed {
                     *lock(&shared.tls) = renewed;
-                    tracing::info!("Reloaded the changed TLS files");
+                    tracing::info!("The files of TLS have changed, and are in use");
                 }
             }
             Err(error) if last_error.as_ref() == Some(&error) => {}
-            Err(error) => tracing::warn!(
-                "Cannot reload the TLS files; keeping the current certificates: {}",
-                last_error.insert(error)
-            ),
+            Err(error) => tracing::warn!("The present certificates stay: {}", last_error.insert(error)),
         }
     }
 }

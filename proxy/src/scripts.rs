@@ -1,8 +1,7 @@
-//! A cache of the scripts that clients have sent.
+//! The texts of the scripts that clients have sent.
 //!
-//! A client that has sent a script expects `EVALSHA` to work for the life of its connection. Behind the
-//! proxy, another shard or a new master may not have the script, so each node connection loads a script
-//! before first using it.
+//! A client that has sent a script once expects `EVALSHA` to work for as long as its connection lasts. Behind the proxy another shard
+//! or a new master may lack the script. So each connection to a node loads a script before it first asks for it.
 
 use std::sync::Arc;
 
@@ -11,23 +10,23 @@ use sha1::{Digest, Sha1};
 
 use crate::plan::Calls;
 
-/// A script's SHA-1, in lower-case hex.
+/// The name of a script: its SHA-1 in lower-case hex digits.
 pub type Sha = [u8; 40];
 
-/// Maximum number of cached scripts. For uncached scripts, clients get `NOSCRIPT` and resend the source.
+/// The most scripts that are kept. Clients of the others get `NOSCRIPT`, and send the text again.
 pub const MOST_SCRIPTS: usize = 4096;
 
-/// Maximum total size of cached scripts.
+/// The most bytes of all texts.
 const MOST_BYTES: usize = 32 << 20;
 
-/// Normalizes the SHA argument of a request.
+/// The name in a request.
 pub fn sha(word: &[u8]) -> Option<Sha> {
     let mut sha: Sha = word.try_into().ok()?;
     sha.make_ascii_lowercase();
     Some(sha)
 }
 
-/// Computes a script's SHA.
+/// The name of a text.
 pub fn sha_of(text: &[u8]) -> Sha {
     let mut sha = [0; 40];
     let nibbles = Sha1::digest(text).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -40,24 +39,23 @@ pub fn sha_of(text: &[u8]) -> Sha {
 #[derive(Debug)]
 struct Script {
     text: Arc<[u8]>,
-    /// Whether a client has called the script by its SHA.
+    /// Whether a client has asked for it by name.
     is_used: bool,
-    /// The commands that the script calls, computed on first use.
+    /// What the text shows, once that was needed.
     calls: Option<Calls>,
 }
 
-/// Scripts, keyed by SHA.
+/// Scripts by their names.
 #[derive(Debug, Default)]
 pub struct Scripts {
     texts: HashMap<Sha, Script>,
     bytes: usize,
-    /// Number of scripts that were never called by SHA.
+    /// How many texts nobody has asked for.
     unused: usize,
 }
 
 impl Scripts {
-    /// Caches a script. When the cache is full, evicts the scripts that were never called by SHA, because
-    /// some applications generate a script per request.
+    /// Keeps a text. Where there is no room, the texts that nobody has asked for go: some applications make a script for each request.
     pub fn keep(&mut self, sha: Sha, text: &[u8]) {
         let is_full = |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > MOST_BYTES;
         if self.texts.contains_key(&sha) {
@@ -78,7 +76,7 @@ impl Scripts {
         self.texts.contains_key(sha)
     }
 
-    /// Whether there is space for another script of typical size.
+    /// Whether another text of a usual size would be kept.
     pub fn has_room(&self) -> bool {
         self.texts.len() < MOST_SCRIPTS && self.bytes < MOST_BYTES / 2
     }

@@ -1,4 +1,4 @@
-//! The proxy's certificates for client and node connections. The files are reread every second.
+//! The certificates of the proxy toward clients and toward nodes. Their files are read again every second.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,28 +17,27 @@ use crate::config::{self, Config, ConfigError, NodeTls};
 pub enum TlsError {
     #[error(transparent)]
     File(#[from] ConfigError),
-    #[error("tls.bundleFile is not a valid operator-generated bundle: {0}")]
+    #[error("tls.bundleFile is not a file that the operator writes: {0}")]
     Bundle(#[from] serde_json::Error),
     #[error("{0}: {1}")]
     Unusable(&'static str, Unusable),
 }
 
-/// The current TLS configuration.
+/// How connections are encrypted at present.
 #[derive(Clone, Debug, Default)]
 pub struct Tls {
-    /// For client connections. `None` if TLS is disabled.
+    /// Toward clients; `None` if all of them speak plaintext.
     pub server: Option<Arc<ServerConfig>>,
     /// Whether clients without TLS are refused.
     pub is_required: bool,
-    /// For node connections. `None` for plaintext.
+    /// Toward nodes; `None` for plaintext.
     client: Option<Arc<ClientConfig>>,
     server_name: Option<String>,
-    /// The file contents that this configuration was built from.
+    /// The texts that this was made of.
     texts: Texts,
 }
 
-/// The contents of all TLS files: the bundle; the server certificate, key and client CAs; the node CAs,
-/// client certificate and key.
+/// The texts of all files: bundle, certificate, key and CAs of clients; CAs of nodes, certificate and key.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Texts([Option<Vec<u8>>; 7]);
 
@@ -68,7 +67,7 @@ impl Texts {
 }
 
 impl Tls {
-    /// Loads the configured files.
+    /// Reads the files that the settings name.
     pub fn load(config: &Config) -> Result<Self, TlsError> {
         let texts = Texts::read(config)?;
         let [bundle, certificate, key, client_cas, node_cas, own_certificate, own_key] =
@@ -97,7 +96,7 @@ impl Tls {
         Ok(Self { texts, ..tls })
     }
 
-    /// Reloads the files. Returns `None` if they have not changed.
+    /// What the files say now; `None` if they have not changed.
     pub fn renewed(&self, config: &Config) -> Result<Option<Self>, TlsError> {
         (Texts::read(config)? != self.texts).then(|| Self::load(config)).transpose()
     }
@@ -117,14 +116,13 @@ impl Tls {
         })
     }
 
-    /// The digest of the bundle in use, in the format that nodes report, or empty without a bundle. The
-    /// operator waits for it during certificate renewal.
+    /// The digest of the bundle in use, as nodes report theirs; empty without one. The operator waits for it during a renewal.
     pub fn digest(&self) -> String {
         let [bundle, ..] = &self.texts.0;
         bundle.as_deref().map(kv_core::control::digest).unwrap_or_default()
     }
 
-    /// The TLS configuration and server name for connecting to `host`, or `None` for plaintext.
+    /// How to connect to the node with this name or address; `None` for plaintext.
     pub fn toward(&self, host: &str) -> io::Result<Option<(Arc<ClientConfig>, ServerName<'static>)>> {
         let Some(client) = &self.client else { return Ok(None) };
         let name = ServerName::try_from(self.server_name.as_deref().unwrap_or(host).to_owned());
@@ -132,10 +130,10 @@ impl Tls {
     }
 }
 
-/// The contents of a certificate file and its key file.
+/// The files of a certificate and of its key.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// Loads a key and its certificate chain, completing the chain from the CA file.
+/// The key with its chain, completed from the file of CAs.
 fn own((certificate, key): Pair<'_>, authorities: Option<&[u8]>) -> Result<Arc<SingleCertAndKey>, Unusable> {
     let authorities = authorities.map(kv_tls::read_certificates).transpose()?.unwrap_or_default();
     let own = kv_tls::certified(
@@ -146,8 +144,7 @@ fn own((certificate, key): Pair<'_>, authorities: Option<&[u8]>) -> Result<Arc<S
     Ok(Arc::new(own.into()))
 }
 
-/// Builds the server configuration. `clients` holds the client CAs and whether a certificate is required.
-/// `pinned` certificates are always accepted.
+/// `clients` has the CAs of clients, and whether each client needs a certificate. Holders of a `pinned` certificate always get in.
 fn server(
     pair: Pair<'_>,
     clients: Option<(&[u8], bool)>,

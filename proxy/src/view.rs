@@ -14,33 +14,33 @@ use crate::config::ReadFrom;
 use crate::freshness::{FULL, Micros};
 use crate::table::Table;
 
-/// A backend server. The watcher updates its state, and workers read it for each request.
+/// A server. The watcher writes what it finds out, and workers read it for each request.
 #[derive(Debug)]
 pub struct Node {
-    /// A unique ID that is never reused.
+    /// A number that no other node has had.
     pub id: u64,
     pub address: SocketAddr,
-    /// The node's host name or IP address, which its certificate must match.
+    /// The name by which the node was found, or its IP address. A certificate must have it.
     pub host: String,
-    /// Whether the node answered the watcher's last probe.
+    /// Whether the node has answered the watcher's last question.
     pub answers: AtomicBool,
-    /// Whether the node is in the proxy's zone.
+    /// Whether the node is in the zone of the proxy.
     pub is_near: AtomicBool,
-    /// The time up to which this replica has all of its master's writes.
+    /// The time up to which this replica has all writes of its master.
     pub as_of: AtomicU64,
     /// This master may lack writes from before this time.
     pub leads_since: AtomicU64,
-    /// This replica's read weight.
+    /// The weight of this replica for reads.
     pub weight: AtomicU32,
-    /// The node's `timeout` directive: seconds before it closes an idle client, or 0 for never.
+    /// The directive `timeout`: after how many seconds the node closes an idle client; 0 for never.
     pub timeout: AtomicU64,
-    /// Whether this server may soon evict by LRU or LFU without knowing about reads on its replicas.
+    /// Whether this server may soon evict by LRU or LFU, and does not learn what is read at its replicas.
     pub evicts_unused: AtomicBool,
     /// Requests that workers have sent here.
     pub requests: AtomicU64,
-    /// How many of those requests were key reads.
+    /// The reads of keys among these requests.
     pub reads: AtomicU64,
-    /// Makes the watcher probe the node immediately.
+    /// Has the watcher ask the node at once.
     pub hurry: Notify,
 }
 
@@ -75,7 +75,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A slot that routes to this shard, even after its master changes.
+    /// A slot that leads to this shard, also after its master has changed.
     pub fn slot(&self) -> Slot {
         self.slots.first().map_or(0, |range| range.0)
     }
@@ -84,11 +84,9 @@ impl Shard {
         std::iter::once(&self.master).chain(&self.replicas)
     }
 
-    /// Picks a replica for a read that must see all writes up to `needed`, or `None` for the master. `draw`
-    /// returns a random number below its argument.
+    /// The replica for a read that needs all writes up to `needed`; `None` for the master. `draw` gives a number below its argument.
     ///
-    /// Replicas share reads by weight. If their weights add up to less than one full weight, the master takes
-    /// the remainder.
+    /// Replicas share the reads by weight. The master gets what their weights together lack of one full weight.
     pub fn reader(
         &self,
         from: ReadFrom,
@@ -107,38 +105,37 @@ impl Shard {
     }
 }
 
-/// Properties of the backend servers.
+/// What the servers say of themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kind {
-    /// Whether the servers form a cluster, as opposed to one master with replicas.
+    /// Whether they form a cluster, in contrast to one master with replicas.
     pub is_cluster: bool,
-    /// Whether the servers are KV nodes.
+    /// Whether they are KV nodes.
     pub is_kv: bool,
-    /// Whether the servers belong to a KvCluster, where every slot is assigned to a shard.
+    /// Whether they belong to a KvCluster, in which each slot has a shard.
     pub is_managed: bool,
-    /// Whether a replica may report a key as missing while it is being migrated.
+    /// Whether a replica may answer as if a key did not exist, while the key is on its way to another shard.
     pub hides_moves: bool,
     /// Whether the operator's map has several shards, perhaps some without slots.
     pub is_spread: bool,
-    /// A KvCluster's key groups. A key's slot is `groups.slot(key)`. Channel slots are not affected.
+    /// The key groups of a KvCluster. The slot of a key is `groups.slot(key)`; that of a channel does not depend on them.
     pub groups: KeyGroups,
-    /// The `server` field of `HELLO`.
+    /// `server` of `HELLO`.
     pub server: String,
-    /// The `version` field of `HELLO`.
+    /// `version` of `HELLO`.
     pub version: String,
 }
 
-/// An immutable snapshot of everything that workers need to route requests.
+/// All that workers need to route requests. A change makes a new view.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The shards in the order of their slots.
     pub shards: Vec<Shard>,
-    /// A hash of the masters, slots and key groups, identical across proxies.
+    /// A hash of masters, slots and key groups, the same in each proxy.
     pub map: u64,
     pub kind: Kind,
     pub table: Arc<Table>,
-    /// KvCluster slots that are missing from the map, because their shard has no configuration or its master
-    /// has no address.
+    /// The slots of a KvCluster that the map lacks, since their shard has no config or its master no address.
     pub unowned: SlotSet,
     /// The index of each slot's shard.
     owners: Box<[u16]>,
@@ -162,14 +159,14 @@ impl View {
         Self { shards, map: hasher.finish(), kind, table, unowned, owners }
     }
 
-    /// The shard that owns `slot`, and its index.
+    /// The shard that has a slot, and its index.
     #[inline]
     pub fn shard(&self, slot: Slot) -> Option<(usize, &Shard)> {
         let index = usize::from(*self.owners.get(usize::from(slot))?);
         Some((index, self.shards.get(index)?))
     }
 
-    /// Whether a single master accepts cross-slot commands for all keys.
+    /// Whether one master takes keys of all slots in one command.
     pub fn is_one_server(&self) -> bool {
         !self.kind.is_cluster || (self.kind.is_kv && self.shards.len() == 1)
     }
@@ -182,7 +179,7 @@ impl View {
         self.shards.iter().map(|shard| &shard.master)
     }
 
-    /// The first responsive master, for requests that any master can answer.
+    /// The master for requests that any master can answer: the first one that answers.
     pub fn any_master(&self) -> Option<&Arc<Node>> {
         self.masters().find(|node| node.answers.load(Relaxed)).or_else(|| self.masters().next())
     }
@@ -196,7 +193,7 @@ impl View {
 mod tests {
     use super::*;
 
-    /// Builds a shard whose replicas are given as `(weight, as_of, is_near)`.
+    /// A shard whose replicas have these weights, are complete up to these times, and are near or not.
     fn shard(master_is_near: bool, replicas: &[(u32, Micros, bool)]) -> Shard {
         let node = |port: usize, &(weight, as_of, is_near): &(u32, Micros, bool)| {
             let node = Node::new(([127, 0, 0, 1], port as u16).into(), "");
@@ -209,7 +206,7 @@ mod tests {
         Shard { master: node(0, &(0, 0, master_is_near)), replicas, slots: Vec::new() }
     }
 
-    /// The percentage of reads that go to the master and to each replica.
+    /// The percent of reads that the master and each replica get.
     fn shares(shard: &Shard, from: ReadFrom, needed: Micros) -> Vec<u32> {
         let mut shares = vec![0; shard.replicas.len() + 1];
         for percent in 0..100 {

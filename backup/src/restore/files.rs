@@ -1,4 +1,4 @@
-//! Writes keys to RDB files, one file per set of slots (a "share").
+//! Writes keys into RDB files, one for each share of the slots.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,28 +17,28 @@ use ring::digest::{Context, SHA256};
 use super::libraries::Libraries;
 use crate::error::{Error, Result};
 
-/// Size of each file's write buffer.
+/// How many bytes are collected for a file before they are written.
 const PIECE: usize = 128 * 1024;
 
-/// Minimum memory overhead per key on a node, excluding its name and value.
+/// The fewest bytes that a key takes in a node beside its name and its value.
 const KEY_OVERHEAD: usize = 8;
 
-/// Describes the files to generate from a recovery point.
+/// Which files are made of a moment.
 #[derive(Clone, Default)]
 pub(crate) struct Layout {
-    /// Each file's path and slots. Together they cover every slot exactly once.
+    /// Each file, and its slots. Together they have each slot once.
     pub shares: Vec<(PathBuf, SlotSet)>,
-    /// The key groups used to map keys to slots.
+    /// The groups by which keys get their slots.
     pub groups: KeyGroups,
-    /// Only keys that match one of these patterns are written. Empty means all keys.
+    /// Patterns of the keys to write; none for all.
     pub patterns: Vec<String>,
-    /// The RDB dialect to use if hash fields have TTLs.
+    /// Who reads the files if fields of hashes expire.
     pub dialect: Dialect,
-    /// Whether to compute a digest for each tally, which is slower.
+    /// Whether tallies get digests, which takes time.
     pub has_digests: bool,
 }
 
-/// The count and order-independent digest of a set of keys.
+/// The number of some keys, and a digest of them that does not depend on their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub keys: u64,
@@ -57,10 +57,10 @@ impl Tally {
     }
 }
 
-/// Summary of one file's contents.
+/// What a file has.
 pub(crate) struct Share {
     pub tally: Tally,
-    /// Estimated memory usage of the keys on a node, in bytes.
+    /// About how many bytes its keys take in a node.
     pub memory: u64,
 }
 
@@ -84,12 +84,12 @@ pub(super) struct Files {
     outputs: Vec<Output>,
     /// The index of each slot's file.
     by_slot: Vec<usize>,
-    /// Function libraries, which are written to every file.
+    /// Each file gets all of them.
     pub libraries: Libraries,
 }
 
 impl Files {
-    /// Creates the files. Fails if any of them already exists.
+    /// Creates the files. None of them may exist.
     pub(super) fn create(layout: Layout, moment: &Moment) -> Result<Self> {
         let aux = Aux { ctime: i64::try_from(moment.time_ms / 1000).ok(), ..Aux::default() };
         let (mut outputs, mut by_slot) = (Vec::new(), vec![usize::MAX; SLOT_COUNT.into()]);
@@ -121,8 +121,7 @@ impl Files {
         }
         let slot = groups.slot(entry.key);
         let output = self.by_slot.get(usize::from(slot)).and_then(|index| self.outputs.get_mut(*index));
-        let output =
-            output.ok_or_else(|| Error::Settings(format!("slot {slot} is not assigned to any shard")))?;
+        let output = output.ok_or_else(|| Error::Settings(format!("no shard has the slot {slot}")))?;
         output.writer.entry(db, entry);
         output.share.memory += (entry.key.len() + entry.value.memory() + KEY_OVERHEAD) as u64;
         if *has_digests {
@@ -133,7 +132,7 @@ impl Files {
         if output.writer.pending() >= PIECE { output.flush() } else { Ok(()) }
     }
 
-    /// Finalizes the files and returns a summary of each.
+    /// Ends the files, and returns what each has.
     pub(super) fn finish(self) -> Result<Vec<Share>> {
         let libraries = self.libraries.texts();
         let finish = |mut output: Output| {

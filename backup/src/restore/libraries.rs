@@ -1,5 +1,4 @@
-//! A shard's function libraries. The nodes have already compiled them, so here they are treated as named
-//! source text.
+//! The libraries of functions of a shard. Nodes have compiled them, so here they are only texts with names.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +25,7 @@ impl Libraries {
         Self(texts.into_iter().map(|text| (name(&text), text)).collect())
     }
 
-    /// Applies a `FUNCTION` command that succeeded on a master. Returns `None` if the command cannot be
-    /// parsed.
+    /// Applies a `FUNCTION` command that has succeeded at a master. `None` if it is not understood.
     pub(super) fn apply(&mut self, args: Args<'_>) -> Option<()> {
         let texts = match args.at(1).to_ascii_lowercase().as_slice() {
             b"load" => vec![Text::from(*args.all().last()?)],
@@ -44,7 +42,7 @@ impl Libraries {
         Some(())
     }
 
-    /// Adds another shard's libraries, skipping names that already exist.
+    /// Adds those of another shard, unless their names are taken.
     pub(super) fn extend(&mut self, other: Self) {
         for (name, text) in other.0 {
             self.0.entry(name).or_insert(text);

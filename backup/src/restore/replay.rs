@@ -1,7 +1,6 @@
-//! Rolls one shard forward from its snapshot to the recovery point by replaying the replication stream.
+//! Brings one shard from its snapshot to the moment, with the commands that a replica would run.
 //!
-//! Only keys referenced by the stream are held in memory. All others go straight from the snapshot to the
-//! files.
+//! Only the keys that the stream names are held in memory. All others go straight from the snapshot to the files.
 
 use std::hash::BuildHasher;
 use std::io::BufRead;
@@ -21,7 +20,7 @@ use super::spool::Spool;
 use crate::command::Change;
 use crate::error::{Error, Result};
 
-/// Returns the command table entry, or `None` if the command modifies no keys.
+/// The row of a command; `None` if it changes no key.
 fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandler>>> {
     match Change::of(args) {
         Change::Keys(row) => Ok(Some(row)),
@@ -30,7 +29,7 @@ fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandle
     }
 }
 
-/// The set of keys that a stream reads or writes. Hash collisions may add a few false positives.
+/// The keys that a stream reads or writes, and by chance a few more.
 struct Named {
     hasher: foldhash::quality::RandomState,
     /// `None` for all keys.
@@ -45,7 +44,7 @@ impl Named {
             let Some((row, set)) = row_of(args, &name)?.zip(hashes.as_mut()) else { return Ok(()) };
             let count =
                 row.spec.keys.indices(args).map(|index| set.insert(hasher.hash_one(args.at(index)))).count();
-            // Flushes and SWAPDB have no key arguments.
+            // Flushes and SWAPDB name no keys.
             hashes.take_if(|_| count == 0 || row.details.reads_by_pattern(args));
             Ok(())
         })?;
@@ -57,7 +56,7 @@ impl Named {
     }
 }
 
-/// A shard at a recovery point.
+/// A shard at a moment.
 pub(super) struct Shard {
     pub cut: Cut,
     pub time_ms: u64,
@@ -68,8 +67,7 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Writes the shard's keys and functions. Fails if the key count differs from the master's at the
-    /// recovery point.
+    /// Writes the keys and functions of the shard. Fails unless it has as many keys as its master had.
     pub(super) fn write(mut self, snapshot: impl BufRead, files: &mut Files) -> Result<()> {
         let named = Named::of(&mut self.spool)?;
         let mut keyspace = Keyspace::new(self.cut.snapshot.databases).grouped_by(&self.groups);
@@ -90,7 +88,7 @@ impl Shard {
         if found != expected {
             let name = &self.spool.name;
             return Err(Error::Differs(format!(
-                "replaying {name} yields {found} keys, but its master had {expected}; choose another backup"
+                "{name} leads to {found} keys, and its master had {expected}; choose another backup"
             )));
         }
         for db in keyspace.used_databases() {
@@ -101,8 +99,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes a key if the shard owned its slot. Other keys are copies from an incoming or outgoing slot
-    /// migration.
+    /// Keys of other slots are copies that a move has brought, or has left.
     fn add(&self, db: usize, entry: &EntryRef<'_>, files: &mut Files) -> Result<()> {
         if self.cut.slots.contains(self.groups.slot(entry.key)) { files.add(db, entry) } else { Ok(()) }
     }
@@ -114,7 +111,7 @@ impl Shard {
         let (mut db, mut void) = (self.cut.snapshot.db, Vec::new());
         let (mut effects, mut random) = (Effects::default(), fastrand::Rng::with_seed(0));
         self.spool.each_command(|args| {
-            // The arguments are user data, so keep them out of the message.
+            // The arguments are users' data, and stay out of the message.
             let failed = || {
                 Error::damaged(&name, format!("its command {} cannot be applied", args.at(0).escape_ascii()))
             };

@@ -1,4 +1,4 @@
-//! Serves RDB files to nodes in the same way that a master sends a snapshot to its replicas.
+//! Gives RDB files to nodes, as a master gives a snapshot to its replicas.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,26 +14,26 @@ use tokio::time::{interval, timeout};
 
 use crate::port::Socket;
 
-/// Number of bytes to send at a time. Small enough to fit in the CPU cache.
+/// How many bytes of a file are sent at a time. They fit into the cache of a processor.
 const PIECE: usize = 256 * 1024;
 
-/// Interval between keepalive pings to a node.
+/// How often a node hears that its source is alive.
 const PING: Duration = Duration::from_secs(1);
 
-/// Timeout for an unresponsive node. After loading its file, a node sends an acknowledgement every second.
+/// For how long a node may be silent. It acknowledges each second, once it has loaded its file.
 const SILENCE: Duration = Duration::from_secs(300);
 
-/// The RDB files for a cluster's shards. They are deleted on drop.
+/// The files for the shards of a cluster. They are deleted with this value.
 pub(crate) struct Source {
     /// The password of each shard's user.
     pub password: String,
-    /// Each shard's file, and a replication ID that is unique to its contents.
+    /// For each shard its file, and the id of a history that has only this data.
     pub files: Vec<(PathBuf, String)>,
     pub _folder: TempDir,
 }
 
 impl Source {
-    /// Returns the file and replication ID of the shard that authenticates as `user`.
+    /// The file and the history of the shard with this user.
     pub(crate) fn of(&self, user: &[u8]) -> Option<&(PathBuf, String)> {
         (0..)
             .zip(&self.files)
@@ -42,13 +42,12 @@ impl Source {
     }
 }
 
-/// The reply to `INFO`.
+/// The answer to `INFO`.
 pub(crate) fn info(replid: &str) -> String {
     format!("# Replication\r\nrole:master\r\nmaster_replid:{replid}\r\nmaster_repl_offset:0\r\n")
 }
 
-/// Handles `PSYNC`, and returns when the node disconnects. A node that already has the replication ID is up
-/// to date, because the stream carries no data.
+/// Answers `PSYNC`, and returns when the node is gone. A node that has the history needs no file: the stream has no data.
 pub(crate) async fn feed(
     socket: &mut Box<dyn Socket>,
     (path, replid): &(PathBuf, String),
@@ -60,7 +59,7 @@ pub(crate) async fn feed(
         let (mut file, mut piece) = (File::open(path)?, vec![0; PIECE]);
         let length = file.metadata()?.len();
         socket.write_all(format!("+FULLRESYNC {replid} 0\r\n${length}\r\n").as_bytes()).await?;
-        // `tokio::fs` would make an extra copy of each piece.
+        // The files of tokio would copy each piece once more.
         while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
             socket.write_all(piece.get(..count).unwrap_or_default()).await?;
         }

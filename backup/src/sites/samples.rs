@@ -1,10 +1,9 @@
-//! Samples of a peer site's state that the local site has not yet caught up with. Lag is the age of the
-//! newest sample reached, so measuring it needs no synchronized clocks.
+//! States of another site that this one is yet to reach. The lag is the age of the newest that it has, so it needs no common clock.
 
-/// Maximum number of pending samples. At the limit, every other sample is dropped.
+/// The most states that wait. Beyond that every second one is dropped.
 const MOST: usize = 64;
 
-/// Pending samples, oldest first.
+/// The oldest comes first.
 pub(super) struct Samples<T>(Vec<T>);
 
 impl<T> Default for Samples<T> {
@@ -29,7 +28,7 @@ impl<T> Samples<T> {
         self.0.last()
     }
 
-    /// Removes and returns the newest sample that has been reached, discarding all older ones.
+    /// Takes out the newest that is reached, and all before it.
     pub(super) fn take(&mut self, is_reached: impl Fn(&T) -> bool) -> Option<T> {
         let newest = self.0.iter().rposition(is_reached)?;
         self.0.drain(..=newest).next_back()

@@ -1,26 +1,25 @@
-//! Incrementally splits a stream into units, each a single command or a complete transaction. Does no I/O.
+//! Cuts a stream that comes in pieces into units: commands, and whole transactions. Pure.
 
 use std::ops::Range;
 
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
 
-/// Maximum number of bytes buffered for an incomplete unit. If a unit is longer, its slots are copied
-/// instead.
+/// The most bytes of one unit that wait for its end. The slots of a longer one are copied instead.
 pub(super) const MOST_WAITING: usize = 64 << 20;
 
-/// A single command, or the commands of a transaction without `MULTI` and `EXEC`.
+/// A command, or those of a transaction without `MULTI` and `EXEC`.
 pub(super) struct Unit<'a> {
     input: &'a [u8],
     words: &'a [&'a [u8]],
-    /// Each command's ranges in `words` and `input`.
+    /// For each command, where its words and its bytes are.
     commands: &'a [(Range<usize>, Range<usize>)],
-    /// The unit's length in the stream, in bytes.
+    /// Its bytes in the stream.
     pub length: u64,
 }
 
 impl<'a> Unit<'a> {
-    /// The arguments and raw bytes of each command.
+    /// The words and the bytes of each command.
     pub(super) fn commands(&self) -> impl Iterator<Item = (Args<'a>, &'a [u8])> + Clone + use<'a> {
         let (input, words) = (self.input, self.words);
         self.commands.iter().map(move |(of, bytes)| {
@@ -32,22 +31,21 @@ impl<'a> Unit<'a> {
     }
 }
 
-/// Buffers an incomplete unit.
+/// The beginning of a unit whose end has not come yet.
 #[derive(Default)]
 pub(super) struct Units {
     input: Vec<u8>,
-    /// For an open transaction, the end of its last complete command.
+    /// If it is a transaction: where its whole commands end.
     scanned: Option<usize>,
 }
 
 impl Units {
-    /// Number of buffered bytes.
+    /// How many bytes wait.
     pub(super) const fn waiting(&self) -> u64 {
         self.input.len() as u64
     }
 
-    /// Whether the buffered transaction is still open. Parses only new commands, to avoid rescanning a long
-    /// transaction for every piece.
+    /// Whether the transaction that waits is still open. Only its new commands are read, so that a long one is not read for each piece.
     fn stays_open(&mut self) -> bool {
         let (mut parser, mut request) = (RequestParser::default(), Request::default());
         while let Some(start) = self.scanned {
@@ -62,8 +60,7 @@ impl Units {
         false
     }
 
-    /// Calls `each` for every unit completed by `bytes`. Returns false if the remaining input is too long or
-    /// malformed.
+    /// Hands on each unit that ends within these next bytes. Returns false if what follows them is too long, or no stream.
     pub(super) fn take(&mut self, bytes: &[u8], mut each: impl FnMut(Unit<'_>)) -> bool {
         self.input.extend_from_slice(bytes);
         if self.input.len() <= MOST_WAITING && self.stays_open() {

@@ -54,7 +54,7 @@ spec:
         labelSelector:
           matchLabels:
             {{- include "kvcluster.selector" . | nindent 12 }}
-      # Replaces an operator on an unreachable Kubernetes node sooner than the default tolerations would.
+      # A machine that is cut off takes its operator along; another one is up before Kubernetes would notice by itself.
       tolerations:
       - key: node.kubernetes.io/unreachable
         operator: Exists

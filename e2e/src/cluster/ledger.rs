@@ -1,4 +1,4 @@
-//! A common interface to a ledger session, whether it runs in this process or in a pod.
+//! A run of the ledger beside a cluster, in this process or in a pod: the same questions to both.
 
 use std::time::Duration;
 
@@ -6,19 +6,19 @@ use crate::ledger::outage::Outage;
 use crate::ledger::wire::{Remote, Reply, Request};
 use crate::ledger::{Error, Report, Session, Tally};
 
-/// A running ledger session.
+/// A run of the ledger.
 pub enum Ledger {
     /// In this process.
     Here(Box<Session>),
-    /// In another process, controlled through its standard input and output.
+    /// In another, driven over its standard input and output.
     There(Remote),
 }
 
 impl Ledger {
-    /// The current Unix time in microseconds, on the session's clock.
+    /// Now, on the run's clock, in microseconds of Unix time.
     ///
     /// # Errors
-    /// If the ledger process has exited.
+    /// If the run is gone.
     pub async fn now_us(&mut self) -> Result<u64, Error> {
         match self {
             Self::Here(session) => Ok(session.now_us()),
@@ -29,10 +29,10 @@ impl Ledger {
         }
     }
 
-    /// The write counts so far.
+    /// What was counted so far.
     ///
     /// # Errors
-    /// If the ledger process has exited.
+    /// If the run is gone.
     pub async fn tally(&mut self) -> Result<Tally, Error> {
         match self {
             Self::Here(session) => Ok(session.tally()),
@@ -43,11 +43,10 @@ impl Ledger {
         }
     }
 
-    /// The outages that ended after `since_us` and lasted at least `min`, limited to the `most` longest per
-    /// shard.
+    /// The outages that ended after `since_us` and took at least `min`; of each shard the `most` longest.
     ///
     /// # Errors
-    /// If the ledger process has exited.
+    /// If the run is gone.
     pub async fn outages(&mut self, since_us: u64, min: Duration, most: usize) -> Result<Vec<Outage>, Error> {
         let min_us = u64::try_from(min.as_micros()).unwrap_or(u64::MAX);
         match self {
@@ -59,16 +58,16 @@ impl Ledger {
         }
     }
 
-    /// A shard's longest outage that ended after `since_us`, in milliseconds.
+    /// The longest outage of one shard that ended after `since_us`, in milliseconds.
     ///
     /// # Errors
-    /// If the ledger process has exited.
+    /// If the run is gone.
     pub async fn longest_ms(&mut self, shard: usize, since_us: u64) -> Result<f64, Error> {
         let outages = self.outages(since_us, Duration::ZERO, 1).await?;
         Ok(outages.iter().find(|outage| outage.shard == Some(shard)).map_or(0.0, Outage::ms))
     }
 
-    /// Waits until every writer has an acknowledged write that started after this call.
+    /// Returns when each writer had a write acknowledged that was begun after now.
     ///
     /// # Errors
     /// If that takes longer than `within`.
@@ -86,10 +85,10 @@ impl Ledger {
         }
     }
 
-    /// Stops the writers. Their writes can still be verified later.
+    /// Stops the writers; what they wrote can be read back later.
     ///
     /// # Errors
-    /// If the ledger process has exited.
+    /// If the run is gone.
     pub async fn stop(&mut self) -> Result<(), Error> {
         match self {
             Self::Here(session) => {
@@ -103,10 +102,10 @@ impl Ledger {
         }
     }
 
-    /// Stops the writers, then reads back and verifies all writes.
+    /// Stops the writers if they still run, reads everything back and judges.
     ///
     /// # Errors
-    /// If the data cannot be read back in time.
+    /// If what was written cannot be read back in time.
     pub async fn finish(self, within: Duration) -> Result<Report, Error> {
         match self {
             Self::Here(session) => session.finish(within).await,
@@ -122,5 +121,5 @@ impl Ledger {
 }
 
 fn unexpected(reply: &Reply) -> Error {
-    Error::Wire(format!("unexpected reply: {reply:?}"))
+    Error::Wire(format!("an answer to another question: {reply:?}"))
 }

@@ -1,18 +1,18 @@
-//! Locates the binaries under test.
+//! Where the programs under test are.
 
 use std::path::{Path, PathBuf};
 
 use super::{Error, Result};
 
-/// The directory that contains `kv-operator` and `kv-node`.
+/// The folder that holds `kv-operator` and `kv-node`.
 #[derive(Clone, Debug)]
 pub struct Programs(PathBuf);
 
 impl Programs {
-    /// Uses `KV_BIN_DIR` if set, or else the build directory of the running binary.
+    /// The folder named by KV_BIN_DIR, or the one that the running program was built into.
     ///
     /// # Errors
-    /// If a required binary is missing.
+    /// If one of the programs is not there.
     pub fn find() -> Result<Self> {
         let folder = match std::env::var_os("KV_BIN_DIR") {
             Some(folder) => PathBuf::from(folder),
@@ -30,14 +30,14 @@ impl Programs {
         Ok(Self(folder))
     }
 
-    /// The path to a binary.
+    /// The path of a program.
     #[must_use]
     pub fn path(&self, program: &str) -> PathBuf {
         self.0.join(program)
     }
 }
 
-/// The build output directory. Test binaries are in its `deps` subdirectory.
+/// Test programs lie in a folder `deps` below the one of the programs.
 fn built_into() -> Result<PathBuf> {
     let me = std::env::current_exe()?;
     let folder = me.parent().unwrap_or(Path::new("."));

@@ -1,4 +1,4 @@
-//! A local stand-in for the `NAME-master` Service: a port that forwards connections to the master.
+//! What the Service `NAME-master` is to a cluster on Kubernetes, for a local one: a port whose connections go to the master.
 
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -8,18 +8,18 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::Result;
 use super::local::Local;
 
-/// The forwarding listener. Dropping it also closes its connections.
+/// The port; it goes with its value, and so do its connections.
 pub struct MasterService {
-    /// The listen address.
+    /// Where it listens.
     pub address: String,
     task: JoinHandle<()>,
 }
 
 impl MasterService {
-    /// Starts listening.
+    /// Opens it.
     ///
     /// # Errors
-    /// If no port is available.
+    /// If there is no port.
     pub async fn open(local: &Local) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?.to_string();
@@ -34,7 +34,7 @@ impl Drop for MasterService {
     }
 }
 
-/// Forwards each new connection to the current master. Existing connections are not moved after a failover.
+/// A connection stays with the node that it went to, whatever becomes of that.
 async fn serve(listener: TcpListener, master: watch::Receiver<Option<u16>>) {
     let mut connections = JoinSet::new();
     while let Ok((mut client, _)) = listener.accept().await {
@@ -42,7 +42,7 @@ async fn serve(listener: TcpListener, master: watch::Receiver<Option<u16>>) {
         let Some(port) = *master.borrow() else { continue };
         connections.spawn(async move {
             if let Ok(mut node) = TcpStream::connect(("127.0.0.1", port)).await {
-                // Both sides are closed regardless of the result.
+                // However it ends, both sides are closed.
                 let _ended = copy_bidirectional(&mut client, &mut node).await;
             }
         });

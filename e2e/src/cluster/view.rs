@@ -1,5 +1,5 @@
-//! A KvCluster as users see it. These types are deliberately independent of the operator's, so that renaming
-//! a field breaks a test.
+//! A KvCluster as its users see it: the fields that they read, by the names that they know. It is made without the
+//! operator's own types, so that a renamed field breaks a test.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct View {
-    /// The object metadata.
+    /// Name, generation, deletion.
     pub metadata: Metadata,
-    /// The observed status.
+    /// What is known of it.
     pub status: Status,
 }
 
@@ -21,33 +21,33 @@ pub struct View {
 pub struct Metadata {
     /// Its name.
     pub name: String,
-    /// Incremented on each spec change.
+    /// Counts changes of the spec.
     pub generation: i64,
     /// Set once it is being deleted.
     pub deletion_timestamp: Option<String>,
-    /// The annotations, which include user requests to the operator.
+    /// Among them what users ask the operator for.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// The cluster status.
+/// What is known of the cluster.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
-    /// The generation that the status describes.
+    /// The generation that the status speaks of.
     pub observed_generation: i64,
     /// Ready, Progressing, Degraded.
     pub conditions: Vec<Condition>,
-    /// A one-word summary of the conditions.
+    /// All conditions in one word.
     pub state: String,
-    /// Ready nodes, such as `6/6`.
+    /// Such as `6/6`.
     pub ready: String,
-    /// Serving masters, such as `3/3`.
+    /// Such as `3/3`.
     pub masters: String,
     /// The shards.
     pub shards: Vec<Shard>,
-    /// Migrated slots out of the total to migrate.
+    /// How many slots have moved, of how many.
     pub moved: Option<String>,
-    /// Current and past slot migrations.
+    /// Slots that move, and did.
     pub moves: Vec<Move>,
     /// The proxies.
     pub proxy: Option<Proxies>,
@@ -59,7 +59,7 @@ pub struct Status {
 pub struct Proxies {
     /// Where clients connect.
     pub address: String,
-    /// Ready proxies, such as `2/2`.
+    /// Such as `2/2`.
     pub ready: String,
     /// Each proxy.
     pub instances: Vec<Proxy>,
@@ -69,23 +69,23 @@ pub struct Proxies {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Proxy {
-    /// The proxy's name, which is also its pod name.
+    /// Its name, its pod's.
     pub name: String,
     /// Why it is not ready.
     pub problem: Option<String>,
 }
 
-/// A current or past slot migration.
+/// Slots that move, or did.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Move {
-    /// The source shard.
+    /// From which shard.
     pub from: u16,
-    /// The target shard.
+    /// To which shard.
     pub to: u16,
-    /// The current phase.
+    /// What is being done.
     pub state: String,
-    /// How long writes were paused, such as `12ms`.
+    /// For how long writes waited, such as `12ms`.
     pub pause: Option<String>,
 }
 
@@ -98,9 +98,9 @@ pub struct Condition {
     pub kind: String,
     /// True, False or Unknown.
     pub status: String,
-    /// Machine-readable reason.
+    /// For programs.
     pub reason: String,
-    /// Human-readable message.
+    /// For people.
     pub message: String,
 }
 
@@ -108,9 +108,9 @@ pub struct Condition {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Shard {
-    /// Zero-based shard index.
+    /// From 0.
     pub index: u16,
-    /// Increases with each change to the shard configuration.
+    /// Grows with each change of the shard's config.
     pub epoch: u64,
     /// Name of the master.
     pub master: Option<String>,
@@ -118,19 +118,19 @@ pub struct Shard {
     pub slots: Vec<String>,
     /// The nodes.
     pub nodes: Vec<Node>,
-    /// The external source, if any.
+    /// The server that it follows.
     pub source: Option<Source>,
 }
 
-/// An external server that a shard replicates from.
+/// A server that a shard follows.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Source {
-    /// Whether the initial sync is complete and replication is streaming.
+    /// Whether its data is here, and its stream flows.
     pub following: bool,
-    /// Replication lag in bytes.
+    /// Bytes that are still to come.
     pub lag_bytes: Option<u64>,
-    /// The current error, if any.
+    /// What is wrong.
     pub problem: Option<String>,
 }
 
@@ -138,15 +138,15 @@ pub struct Source {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    /// The node's name, which is also its pod name.
+    /// Its name, its pod's.
     pub name: String,
     /// Its random id.
     pub id: Option<String>,
     /// Master or Replica.
     pub role: Option<String>,
-    /// The node's upstream.
+    /// Who feeds it.
     pub parent: Option<String>,
-    /// The node's state, such as `Ready`.
+    /// What it does.
     pub state: String,
 }
 
@@ -157,20 +157,20 @@ impl View {
         self.status.conditions.iter().find(|condition| condition.kind == kind)
     }
 
-    /// Whether the condition exists and is True.
+    /// Whether the condition is there and True.
     #[must_use]
     pub fn holds(&self, kind: &str) -> bool {
         self.condition(kind).is_some_and(|condition| condition.status == "True")
     }
 
-    /// Whether the Ready condition is True.
+    /// Whether the condition Ready holds.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.holds("Ready")
     }
 
-    /// Whether the cluster has converged on the current spec, with `shards` shards of `nodes` ready nodes
-    /// each.
+    /// Whether the status speaks of the present spec, all is as specified, and `nodes` nodes of each of `shards` are
+    /// ready.
     #[must_use]
     pub fn settled(&self, shards: usize, nodes: usize) -> bool {
         let whole = |shard: &Shard| {
@@ -195,7 +195,7 @@ impl View {
         self.status.proxy.as_ref().filter(are_ready).map(|all| all.address.as_str())
     }
 
-    /// The name of a shard's master.
+    /// Name of the master of a shard.
     #[must_use]
     pub fn master(&self, shard: usize) -> Option<&str> {
         self.status.shards.get(shard)?.master.as_deref()
@@ -207,7 +207,7 @@ impl View {
         self.status.shards.get(shard).map_or(0, |shard| shard.epoch)
     }
 
-    /// The role of the named node.
+    /// Role of the node of this name.
     #[must_use]
     pub fn role(&self, node: &str) -> Option<&str> {
         self.nodes().find(|one| one.name == node)?.role.as_deref()
@@ -218,13 +218,13 @@ impl View {
         self.status.shards.iter().flat_map(|shard| &shard.nodes)
     }
 
-    /// Maps each replica's name to its upstream's name.
+    /// For each node that is fed, the ordinals' names: who feeds it.
     #[must_use]
     pub fn parents(&self) -> BTreeMap<&str, &str> {
         self.nodes().filter_map(|node| Some((node.name.as_str(), node.parent.as_deref()?))).collect()
     }
 
-    /// The number of replication hops from the master to each node in a shard, sorted.
+    /// How many steps a shard's node is from its master, for each node in order of the steps.
     #[must_use]
     pub fn depths(&self, shard: usize) -> Vec<usize> {
         let parents = self.parents();
@@ -240,7 +240,7 @@ impl View {
         depths
     }
 
-    /// A one-line summary for test output.
+    /// What is known, in one line for a test's output.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = format!(

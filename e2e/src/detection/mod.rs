@@ -1,5 +1,4 @@
-//! Measures failure detection with `downAfter: 500ms`: how quickly an unresponsive master is replaced, and
-//! how often a healthy one is replaced by mistake.
+//! Failure detection with `downAfter: 500ms`: how soon a silent master is replaced, and how often a healthy one is.
 
 mod healthy;
 mod processor;
@@ -15,19 +14,18 @@ use crate::cluster::{Cluster, Error, Result, manifest};
 use crate::ledger::route::Access;
 use crate::scenario::{self, SETTLE_WITHIN, Size};
 
-/// Benchmark parameters. A count of 0 skips the corresponding part.
+/// What is measured. A part with a count of 0 is left out.
 #[derive(Clone, Copy, Debug)]
 pub struct Trial {
-    /// Cluster size for the false failover test.
+    /// The size of the cluster whose masters are healthy.
     pub size: Size,
-    /// Duration of the false failover test.
+    /// For how long that cluster is under load.
     pub minutes: u64,
-    /// Number of times to migrate a large collection between two healthy shards.
+    /// How often a large collection moves between two healthy shards.
     pub moves: usize,
-    /// Number of busy-loop threads that compete with the healthy masters for CPU. The nodes are also
-    /// throttled.
+    /// The threads that keep the cores busy beside healthy masters. Their nodes are throttled, too.
     pub spinners: usize,
-    /// Number of times to freeze a master, and to partition one.
+    /// How often a master is frozen, and how often one is cut off.
     pub rounds: usize,
 }
 
@@ -43,7 +41,7 @@ pub async fn measure(trial: Trial) -> Result<String> {
                 .to_owned();
         for (fault, times) in replacements(Size { shards: 1, ..trial.size }, trial.rounds).await? {
             let (median, longest) = (scenario::median(&times), times.iter().copied().fold(0.0, f64::max));
-            // Writing to a `String` cannot fail.
+            // Writing to a text cannot fail.
             let _ = write!(table, "\n| {fault} | {} | {median:.0} ms | {longest:.0} ms |", times.len());
         }
         parts.push(table);
@@ -68,7 +66,7 @@ async fn start(size: Size) -> Result<Local> {
     Ok(local)
 }
 
-/// For each fault type, the times in milliseconds from injection to the first write on a new master.
+/// For each fault, the milliseconds from it to the first write of another master.
 async fn replacements(size: Size, rounds: usize) -> Result<[(&'static str, Vec<f64>); 2]> {
     let local = start(size).await?;
     let (mut frozen, mut cut_off) = (Vec::new(), Vec::new());
@@ -91,7 +89,7 @@ async fn replacements(size: Size, rounds: usize) -> Result<[(&'static str, Vec<f
         let struck = Instant::now();
         'waiting: loop {
             for connection in &mut connections {
-                // Check the role first, because a replica disconnects clients that write to it.
+                // A replica closes a client that writes to it.
                 let info = redis::cmd("INFO").arg("replication").query_async::<String>(connection).await;
                 let leads = info.is_ok_and(|info| info.contains("role:master"));
                 if leads && redis::cmd("SET").arg("written").arg(round).exec_async(connection).await.is_ok() {

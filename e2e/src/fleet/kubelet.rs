@@ -1,6 +1,5 @@
-//! Simulates the StatefulSet controller and kubelets for a Kubernetes cluster that has only an API server.
-//! Creates the pods for each StatefulSet, marks them as running, and starts a simulated node at each pod's
-//! address.
+//! Plays the StatefulSet controller and the kubelets of a Kubernetes that has only an API server: makes the pods that StatefulSets
+//! ask for, says that they run, and has a node of the fleet answer at the address of each.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,13 +17,13 @@ use serde_json::json;
 use super::node::Identity;
 use super::{Fleet, address};
 
-/// The label on StatefulSets that belong to a KvCluster.
+/// What StatefulSets of KvClusters carry.
 const CLUSTER: &str = "kvcluster.io/cluster";
 
-/// The port on which the operator probes nodes.
+/// The port that the operator asks nodes at.
 const PORT: u16 = 6379;
 
-/// Number of StatefulSets reconciled concurrently.
+/// StatefulSets that are seen to at a time.
 const AT_ONCE: usize = 16;
 
 /// The kubelets.
@@ -41,10 +40,10 @@ impl Kubelet {
         Self { client, fleet, pods: AtomicU32::new(0) }
     }
 
-    /// Runs until the watch ends.
+    /// Works until the watch ends.
     ///
     /// # Errors
-    /// If the watch fails.
+    /// If the API server cannot be asked.
     pub async fn run(&self) -> Result<(), watcher::Error> {
         let sets: Api<StatefulSet> = Api::all(self.client.clone());
         let changes = watcher(sets, watcher::Config::default().labels(CLUSTER)).default_backoff();
@@ -91,7 +90,7 @@ impl Kubelet {
         Ok(())
     }
 
-    /// Creates a pod and starts its node, unless the pod already exists.
+    /// Makes a pod, and starts its node, unless it is there.
     async fn start(
         &self,
         pods: &Api<Pod>,
@@ -142,7 +141,7 @@ fn owner(name: &str, uid: &str) -> serde_json::Value {
     json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "name": name, "uid": uid, "controller": true })
 }
 
-/// Derives a node's identity from its pod's arguments.
+/// Who the node of a pod is, by its arguments.
 fn identity(pod: &Pod, name: &str) -> Option<Identity> {
     let arguments = pod.spec.as_ref()?.containers.first()?.args.as_ref()?;
     let value = |flag: &str| {

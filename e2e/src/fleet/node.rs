@@ -1,5 +1,4 @@
-//! A simulated node without data. It promises, accepts and reports like a real node that is in sync with its
-//! shard.
+//! A node that has no data: what it promises and accepts, and reports, is as a real one's in sync with its shard.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,7 @@ use kv_core::opinion::{Opinion, Trouble};
 use kv_core::shard::{Role, ShardConfig};
 use kv_core::standing::{Standing, Unaccepted};
 
-/// A node's identity.
+/// Who a node is.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// Its name, `NAME-SHARD-ORDINAL`.
@@ -23,12 +22,12 @@ pub struct Identity {
     pub shard: u16,
 }
 
-/// The state of an unresponsive node.
+/// Since when a node has been silent, and whether its process has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Silence {
-    /// When the node stopped responding.
+    /// Since when.
     pub since: Instant,
-    /// Whether the process has exited, so that connections are refused.
+    /// Whether its machine refuses connections.
     pub ended: bool,
 }
 
@@ -78,7 +77,7 @@ impl Node {
         self.id
     }
 
-    /// The node's epoch, if it is the master.
+    /// The epoch under which it leads, if it does.
     #[must_use]
     pub fn leads(&self) -> Option<Epoch> {
         (self.standing().state() == NodeState::Master).then(|| self.standing().epoch())
@@ -89,7 +88,7 @@ impl Node {
         Standing { id, promised, renewing, config: self.config.as_ref(), confirmed: true }
     }
 
-    /// Whether the master's lease prevents this node from voting for another master.
+    /// Whether it votes against its master for nobody.
     fn bound(&self, silent: impl Fn(NodeId) -> Option<Silence>) -> bool {
         let Some(config) = &self.config else { return false };
         let lease = Duration::from_millis(config.failover.lease_ms);
@@ -98,11 +97,10 @@ impl Node {
                 || silent(config.master).is_none_or(|silence| silence.since.elapsed() < lease))
     }
 
-    /// Executes a `KV` command, given the arguments after `KV`. `silent` reports which peers are
-    /// unresponsive.
+    /// Does what a `KV` command asks, given its arguments after `KV`. `silent` tells who of the others is.
     ///
     /// # Errors
-    /// Returns the error reply to send.
+    /// Why not, as a node says it.
     pub fn obey(
         &mut self,
         arguments: &[Vec<u8>],
@@ -160,12 +158,12 @@ impl Node {
         }
     }
 
-    /// Builds the node's report.
+    /// What it says of itself.
     pub fn report(&self, silent: impl Fn(NodeId) -> Option<Silence>) -> NodeReport {
         let (standing, config) = (self.standing(), self.config.as_ref());
         let (state, now) = (standing.state(), Instant::now());
         let uptime_ms = millis(now - self.started);
-        // Simulate the pings that an idle master adds to the stream.
+        // What the master sends while nobody writes.
         let offset = uptime_ms / 10_000 * 14;
         let members = || config.into_iter().flat_map(|config| &config.members);
         let parent = members().find(|member| member.id == self.id).and_then(|member| member.parent);

@@ -1,11 +1,11 @@
-//! A writer's log (its "book"): every write attempt, with timestamps and outcome.
+//! What a writer did: every attempt, its times and what became of it.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// A monotonic clock in Unix microseconds, so that timestamps are comparable between processes on one host.
+/// A monotonic clock that counts microseconds of Unix time, so that the times of two processes on one machine compare.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
@@ -13,7 +13,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Creates a clock that starts at the current system time and then advances monotonically.
+    /// A clock that is set by the system's, now, and runs by itself from then on.
     #[must_use]
     pub fn start() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -31,61 +31,61 @@ fn micros(value: u128) -> u64 {
     u64::try_from(value).unwrap_or(u64::MAX)
 }
 
-/// The outcome of a write.
+/// What became of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The server acknowledged the write, so it must be present.
+    /// The server said OK: it must be there.
     Acked,
-    /// The server rejected the write or refused the connection, so the write must be absent.
+    /// The server said no, or refused the connection: it must not be there.
     Refused,
-    /// Connecting timed out, because of a failed node or a busy host. The write must be absent.
+    /// No connection was made in time, which a busy machine causes as well as a lost node: it must not be there.
     NotSent,
-    /// The write was sent but got no reply, so it may be present.
+    /// It was sent, and no answer came: it may be there.
     Unknown,
 }
 
 impl Outcome {
-    /// Whether the write definitely had no effect.
+    /// Whether the write cannot have been carried out.
     pub(super) fn is_void(self) -> bool {
         matches!(self, Self::Refused | Self::NotSent)
     }
 }
 
-/// One write attempt. Its sequence number is its index in the book.
+/// One write; its number is its place in the book.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// When the write started.
+    /// When it was begun.
     pub began_us: u64,
     /// When its outcome was known.
     pub ended_us: u64,
-    /// The outcome of the write.
+    /// What became of it.
     pub outcome: Outcome,
 }
 
-/// A writer's access pattern.
+/// How a writer writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// `RPUSH` of a unique element to these keys, round-robin. Detects missing, duplicated and reordered
-    /// writes. Never retried, because a retry could itself create a duplicate.
+    /// `RPUSH` of a unique element to one of these keys, in turn. Shows what is missing, double, and out of order.
+    /// Never retried by itself, for a retry is how a client doubles a write.
     Append(Vec<String>),
-    /// `SET` of a new key with this prefix, spread over all slots.
+    /// `SET` of a key that is used once, over all slots; its names start with this.
     Fresh(String),
-    /// `SET` of a unique value to these keys, round-robin. Detects missing and stale writes.
+    /// `SET` of one of these keys, in turn, to a unique value. Shows what is missing and stale.
     Register(Vec<String>),
 }
 
-/// The log of one writer.
+/// All that one writer did.
 #[derive(Clone, Debug)]
 pub struct Book {
     /// The writer's name; part of each value.
     pub lane: String,
-    /// The shard index, ordered by first slot, if the writer targets a single shard.
+    /// Index of the shard, in order of the first slot, if it writes to one only.
     pub shard: Option<usize>,
-    /// The access pattern.
+    /// How it writes.
     pub kind: Kind,
     /// Its writes in order.
     pub attempts: Vec<Attempt>,
-    /// Error counts by error code.
+    /// How often each error came, by its code.
     pub errors: BTreeMap<String, u64>,
 }
 
@@ -113,7 +113,7 @@ impl Book {
         format!("{}:{seq}", self.lane)
     }
 
-    /// Records the next write's outcome and any error code.
+    /// Enters the next write's outcome, and the error's code if there was one.
     pub fn enter(&mut self, attempt: Attempt, error: Option<String>) {
         self.attempts.push(attempt);
         if let Some(code) = error {

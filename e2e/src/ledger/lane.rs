@@ -1,6 +1,5 @@
-//! A writer (or "lane") that targets one shard over a plain connection. It follows MOVED itself and never
-//! retries a write, so each outcome is exact, and measured outages reflect the server rather than a client
-//! library.
+//! A writer to one shard over one plain connection. It follows MOVED by itself and never repeats a write, so that each
+//! outcome is known exactly and the time without an acknowledgement is the server's and not a client library's.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -13,35 +12,34 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::book::{Attempt, Book, Clock, Outcome};
 use super::route::{Access, CONNECT, Routes};
 
-/// Reply timeout for a write. Longer than the maximum write pause during a switchover.
+/// After this long without an answer a write counts as unanswered. Longer than a switchover may hold writes.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// Reply timeout for patient writers, long enough even for a busy host. Also how long any writer tolerates
-/// connection timeouts.
+/// The same for a patient writer: no busy machine takes so long. Nor does it keep any writer from connecting for so long.
 pub const PATIENT_ANSWER: Duration = Duration::from_secs(10);
 
-/// Timeout for the PING sent on a new connection. This limits the precision of outage measurements.
+/// How long a node may take to answer a PING before it gets a write: this bounds how exactly an outage is measured.
 const GREETING: Duration = Duration::from_millis(100);
 
-/// State shared by all writers in a session.
+/// What the writers of a run share.
 #[derive(Clone)]
 pub struct Shared {
     /// How to reach the cluster.
     pub access: Access,
     /// The run's clock.
     pub clock: Clock,
-    /// The cluster topology, refreshed in the background.
+    /// Where nodes are, refreshed in the background.
     pub routes: Arc<RwLock<Routes>>,
-    /// Set to true to stop the writers.
+    /// Becomes true when writers are to stop.
     pub stop: watch::Receiver<bool>,
-    /// Interval between the starts of a writer's consecutive writes.
+    /// Pause between the beginnings of two writes of a writer.
     pub pace: Duration,
-    /// Whether writers use long reply timeouts.
+    /// Whether writers wait long for an answer.
     pub patient: bool,
 }
 
 impl Shared {
-    /// A pacing timer that does not catch up on missed ticks.
+    /// A metronome; late ticks are not caught up with.
     pub fn ticks(&self) -> Interval {
         let mut ticks = interval(self.pace);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -54,7 +52,7 @@ impl Shared {
     }
 }
 
-/// Records an outcome in a book.
+/// Enters an outcome into a book.
 pub fn enter(book: &Mutex<Book>, attempt: Attempt, error: Option<String>) {
     book.lock().unwrap_or_else(PoisonError::into_inner).enter(attempt, error);
 }
@@ -79,13 +77,13 @@ pub async fn run(book: Arc<Mutex<Book>>, shared: Shared) {
     }
 }
 
-/// The node that a writer currently targets.
+/// The node that a writer talks to at present.
 #[derive(Default)]
 struct Target {
     address: Option<String>,
     connection: Option<MultiplexedConnection>,
     next: usize,
-    /// When connection attempts started failing.
+    /// Since when no connection could be made.
     unconnected: Option<Instant>,
 }
 
@@ -126,7 +124,7 @@ impl Target {
         let reply = redis::cmd("RPUSH").arg(key).arg(value).query_async::<redis::Value>(connection).await;
         match reply {
             Ok(_) => (Outcome::Acked, None),
-            // This error means that the write's outcome is unknown.
+            // Whether the write is kept is what the error says that nobody knows.
             Err(error) if error.code() == Some(UNCERTAIN) => (Outcome::Unknown, Some(UNCERTAIN.to_owned())),
             Err(error) if error.code().is_some() => {
                 match error.redirect_node() {
@@ -149,8 +147,7 @@ impl Target {
         self.connection = None;
     }
 
-    /// Switches to the next candidate node: the shard's master, then its replicas, then any seed, which will
-    /// redirect.
+    /// Goes to another node of the shard: the master first, then the replicas, then any node, which will redirect.
     fn turn(&mut self, shared: &Shared, shard: usize) -> String {
         let routes = shared.routes();
         let of_shard = routes.shards.get(shard).into_iter();
@@ -164,11 +161,10 @@ impl Target {
     }
 }
 
-/// The error code for a write that too few replicas have confirmed.
+/// A node's error for a write that too few copies of are known.
 const UNCERTAIN: &str = "UNCERTAIN";
 
-/// Connects and checks that the node responds. A frozen process still accepts connections, and would stall
-/// the write.
+/// A connection to a node that answers: a frozen process accepts connections, and would hold a write for long.
 async fn greet(shared: &Shared, address: &str) -> Result<MultiplexedConnection, RedisError> {
     let (greeting, answer) =
         if shared.patient { (PATIENT_ANSWER, PATIENT_ANSWER) } else { (GREETING, ANSWER) };
@@ -181,7 +177,7 @@ async fn greet(shared: &Shared, address: &str) -> Result<MultiplexedConnection, 
     }
 }
 
-/// The server's error code, or the category of a client-side failure.
+/// The first word of a server's error, or what sort of failure it was.
 pub fn code(error: &RedisError) -> String {
     match error.code() {
         Some(code) => code.to_owned(),

@@ -1,41 +1,41 @@
-//! Computes write outages from the gaps between acknowledgments.
+//! For how long writes were refused: the times between two acknowledgements. Pure.
 
 use serde::{Deserialize, Serialize};
 
 use super::book::{Book, Outcome};
 
-/// A gap between two consecutive acknowledgments from a shard.
+/// A time in which a shard acknowledged nothing, from its last acknowledgement before to its first one after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outage {
     /// The shard, in order of the first slot; `None` for writers over all slots.
     pub shard: Option<usize>,
-    /// When the last write before the outage was acknowledged, in Unix microseconds.
+    /// When the last write before was acknowledged, in microseconds of Unix time.
     pub from_us: u64,
-    /// When the next write was acknowledged, or the current time if the outage is ongoing.
+    /// When the next one was; for an outage that is not over, the time of asking.
     pub to_us: u64,
     /// Whether it is over.
     pub over: bool,
 }
 
 impl Outage {
-    /// Duration in microseconds.
+    /// How long it took.
     #[must_use]
     pub fn us(&self) -> u64 {
         self.to_us.saturating_sub(self.from_us)
     }
 
-    /// Duration in milliseconds.
+    /// How long it took, in milliseconds.
     #[must_use]
     pub fn ms(&self) -> f64 {
         self.us() as f64 / 1000.0
     }
 }
 
-/// Returns a shard's outages that ended after `since_us` and lasted at least `min_us`, longest first.
+/// The outages of a shard that ended after `since_us` and took at least `min_us`, the longest first.
 ///
-/// An acknowledgment to any of the shard's writers ends an outage. The normal interval between writes also
-/// counts as a gap, so `min_us` should exceed it.
+/// All writers of the shard count together: one acknowledgement by any of them ends an outage. A shard whose writers
+/// pause (between two writes) has outages as long as the pause: choose `min_us` above it.
 #[must_use]
 pub fn outages(
     books: &[&Book],

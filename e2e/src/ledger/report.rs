@@ -1,4 +1,4 @@
-//! The results of a ledger session.
+//! What a run came to.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,21 +13,21 @@ use super::outage::Outage;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tally {
-    /// Acknowledged by the server.
+    /// The server said OK.
     pub acked: u64,
-    /// Rejected by the server, or the connection was refused.
+    /// The server said no, or refused the connection.
     pub refused: u64,
-    /// Not sent because connecting timed out.
+    /// No connection was made in time.
     #[serde(default)]
     pub not_sent: u64,
     /// Sent, and never answered.
     pub unknown: u64,
-    /// Error counts by error code.
+    /// How often each error came, by its code.
     pub errors: BTreeMap<String, u64>,
 }
 
 impl Tally {
-    /// Sums the counts of several books.
+    /// The sum over some books.
     pub fn of<'a>(books: impl IntoIterator<Item = &'a Book>) -> Self {
         Self::sum(books.into_iter().map(|book| Self {
             acked: book.count(Outcome::Acked),
@@ -69,7 +69,7 @@ impl fmt::Display for Tally {
     }
 }
 
-/// The results of one writer.
+/// What one writer came to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LaneReport {
@@ -81,20 +81,20 @@ pub struct LaneReport {
     pub tally: Tally,
 }
 
-/// The results of a ledger session.
+/// What a run came to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// Per-writer results.
+    /// By writer.
     pub lanes: Vec<LaneReport>,
-    /// The longest outage of each shard, followed by that of the cluster client writers.
+    /// The longest time without an acknowledgement, by shard; of the writers over all slots last.
     pub longest: Vec<Outage>,
-    /// The anomalies found in the data.
+    /// What is wrong with the data.
     pub verdict: Verdict,
 }
 
 impl Report {
-    /// Number of failed writes among the cluster client writers, which follow redirects.
+    /// The writes that failed for the writers that follow redirections, as cluster clients do.
     #[must_use]
     pub fn cluster_client_failures(&self) -> u64 {
         self.lanes

@@ -1,5 +1,4 @@
-//! A ledger session: starts the writers, serves queries while they run, then stops them and verifies the
-//! data.
+//! One run of the ledger: starts the writers, answers while they write, stops them and judges.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -18,29 +17,28 @@ use super::{Error, cluster_lane};
 
 const REFRESH: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(10);
-/// Number of keys that a single-shard writer cycles through, each in a different slot.
+/// Keys, each in a slot of its own, that a writer to one shard uses in turn.
 const KEYS_PER_LANE: usize = 16;
 
-/// Options for a ledger session.
+/// What a run is to do.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How to reach the cluster.
     pub access: Access,
-    /// Interval between the starts of a writer's consecutive writes.
+    /// Pause between the beginnings of two writes of a writer.
     pub pace: Duration,
-    /// Number of writers per shard.
+    /// Writers for each shard.
     pub lanes_per_shard: usize,
-    /// Number of cluster client writers, which cover all slots.
+    /// Writers over all slots through the cluster client.
     pub cluster_lanes: usize,
     /// How long the cluster may take to acknowledge the first writes.
     pub start_within: Duration,
-    /// Whether writers use long reply timeouts. Otherwise they abandon an unresponsive master after one
-    /// second, which lets them measure outages.
+    /// Whether writers wait long for an answer. If not, they leave a silent master after a second, and so measure an outage.
     pub patient: bool,
 }
 
 impl Options {
-    /// The defaults: one writer per shard and one cluster client writer, each writing every 2 ms.
+    /// One writer a shard and one over all slots, each with a write every 2 ms.
     #[must_use]
     pub fn new(access: Access) -> Self {
         Self {
@@ -54,7 +52,7 @@ impl Options {
     }
 }
 
-/// A running ledger session.
+/// A run that goes on.
 pub struct Session {
     books: Vec<Arc<Mutex<Book>>>,
     shared: Shared,
@@ -66,10 +64,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Starts the writers, and waits until each has an acknowledged write.
+    /// Starts the writers and returns when each had a write acknowledged.
     ///
     /// # Errors
-    /// If there is no slot map, or a writer gets no acknowledgment in time.
+    /// If there is no slot map, or some writer has no write acknowledged in time.
     pub async fn start(options: Options) -> Result<Self, Error> {
         let routes = options.access.routes(&[], options.start_within).await?;
         let (stop, stopped) = watch::channel(false);
@@ -117,7 +115,7 @@ impl Session {
         book
     }
 
-    /// The current Unix time in microseconds, on the session's clock.
+    /// Now, on the run's clock, in microseconds of Unix time.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.shared.clock.now_us()
@@ -128,7 +126,7 @@ impl Session {
         self.stopped_us.unwrap_or_else(|| self.now_us())
     }
 
-    /// Waits until every writer has an acknowledged write that started after `since_us`.
+    /// Returns when each writer had a write acknowledged that was begun after `since_us`.
     ///
     /// # Errors
     /// If that takes longer than `within`.
@@ -148,20 +146,19 @@ impl Session {
         }
     }
 
-    /// The write counts so far.
+    /// What was counted so far.
     #[must_use]
     pub fn tally(&self) -> Tally {
         Tally::sum(self.books.iter().map(|book| Tally::of([&*lock(book)])))
     }
 
-    /// The longest outage that ended after `since_us`, for each shard and for the cluster client writers.
+    /// The longest outage of each shard, and of the writers over all slots, that ended after `since_us`.
     #[must_use]
     pub fn longest_outages(&self, since_us: u64) -> Vec<Outage> {
         self.outages(since_us, 0, 1)
     }
 
-    /// The outages that ended after `since_us` and lasted at least `min_us`, limited to the `most` longest
-    /// per shard.
+    /// The outages that ended after `since_us` and took at least `min_us`; of each shard the `most` longest.
     #[must_use]
     pub fn outages(&self, since_us: u64, min_us: u64, most: usize) -> Vec<Outage> {
         let books: Vec<Book> = self.books.iter().map(|book| lock(book).clone()).collect();
@@ -173,15 +170,15 @@ impl Session {
         self.stopped_us.get_or_insert(self.shared.clock.now_us());
         self.stop.send_replace(true);
         for task in self.tasks.drain(..) {
-            // A writer that has already exited has nothing left to record.
+            // A writer that ended by itself has nothing more to write down.
             let _ended = task.await;
         }
     }
 
-    /// Stops the writers, then reads back and verifies all writes.
+    /// Stops the writers if they still run, reads everything back and judges.
     ///
     /// # Errors
-    /// If the data cannot be read back in time.
+    /// If what was written cannot be read back in time.
     pub async fn finish(mut self, within: Duration) -> Result<Report, Error> {
         self.stop().await;
         let now_us = self.end_us();
@@ -203,7 +200,7 @@ impl Drop for Session {
     }
 }
 
-/// A filter for outages.
+/// Which outages are wanted.
 struct Span {
     since_us: u64,
     min_us: u64,
@@ -235,7 +232,7 @@ fn waits(book: &Book, since_us: u64) -> Option<String> {
     (!acked).then(|| book.lane.clone())
 }
 
-/// Periodically refreshes the topology, cycling through the known nodes and seeds.
+/// Keeps the routes fresh, asking a known node or a seed in turn.
 async fn refresh(shared: Shared) {
     let mut turn = 0_usize;
     while !*shared.stop.borrow() {

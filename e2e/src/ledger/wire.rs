@@ -1,4 +1,4 @@
-//! Controls a ledger session in another process, using line-delimited JSON on standard input and output.
+//! Drives a run from another process: one request a line on standard input, one reply a line on standard output, JSON.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWrite
 use super::outage::Outage;
 use super::{Error, Options, Report, Session, Tally};
 
-/// Reply timeout, longer than any request should take.
+/// Longer than any answer takes.
 const SILENT: Duration = Duration::from_secs(180);
 
-/// A request to a remote session.
+/// What can be asked of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Request {
@@ -19,36 +19,36 @@ pub enum Request {
     Now,
     /// The counts so far.
     Tally,
-    /// The outages that ended after `since_us` and lasted at least `min_us`.
+    /// The outages that ended after `since_us` and took at least `min_us`; of each shard the `most` longest.
     Outages {
         /// In microseconds of Unix time.
         since_us: u64,
         /// In microseconds.
         min_us: u64,
-        /// Maximum number of outages per shard, longest first.
+        /// At most so many of a shard.
         most: usize,
     },
-    /// Wait until every writer has an acknowledged write that started after `since_us`.
+    /// Answered when each writer had a write acknowledged that was begun after `since_us`.
     Acknowledged {
         /// In microseconds of Unix time.
         since_us: u64,
-        /// Timeout in milliseconds.
+        /// For how long to wait, in milliseconds.
         within_ms: u64,
     },
     /// Stop the writers.
     Stop,
-    /// Stop the writers, then read back and verify all writes.
+    /// Stop the writers if they still run, read back within so many milliseconds, and judge.
     Finish {
-        /// Timeout for reading back, in milliseconds.
+        /// For how long to read back, in milliseconds.
         within_ms: u64,
     },
 }
 
-/// A reply from a remote session.
+/// What a run answers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Reply {
-    /// Every writer has its first acknowledged write, or the requested wait has completed.
+    /// The run has started: each writer had a write acknowledged. Or what was waited for has come.
     Ready,
     /// The time on the run's clock, in microseconds of Unix time.
     Now(u64),
@@ -56,9 +56,9 @@ pub enum Reply {
     Tally(Tally),
     /// Outages.
     Outages(Vec<Outage>),
-    /// The final report.
+    /// The end.
     Report(Box<Report>),
-    /// The request failed.
+    /// It could not be done.
     Failed(String),
 }
 
@@ -111,7 +111,7 @@ async fn answer(session: &Session, request: Request) -> Reply {
                 Err(error) => Reply::Failed(error.to_string()),
             }
         }
-        Request::Stop | Request::Finish { .. } => Reply::Failed("the session has already finished".into()),
+        Request::Stop | Request::Finish { .. } => Reply::Failed("a run ends but once".into()),
     }
 }
 
@@ -122,7 +122,7 @@ async fn send(output: &mut (impl AsyncWrite + Unpin), reply: &Reply) -> std::io:
     output.flush().await
 }
 
-/// A handle to a session in another process.
+/// A run in another process, seen from this one.
 pub struct Remote {
     input: Box<dyn AsyncWrite + Send + Unpin>,
     output: Box<dyn AsyncBufRead + Send + Unpin>,
@@ -130,11 +130,10 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Attaches to a process's standard input and output, and waits for its session to start. `process` is
-    /// held to keep it alive.
+    /// Takes a process's standard input and output, and what keeps it alive; returns when its run has started.
     ///
     /// # Errors
-    /// If the session fails to start.
+    /// If it could not start.
     pub async fn start(
         input: impl AsyncWrite + Send + Unpin + 'static,
         output: impl AsyncRead + Send + Unpin + 'static,
@@ -151,10 +150,10 @@ impl Remote {
         }
     }
 
-    /// Sends a request and returns the reply.
+    /// Asks one thing.
     ///
     /// # Errors
-    /// If the process has exited or reports a failure.
+    /// If the process is gone, or says that it could not be done.
     pub async fn ask(&mut self, request: &Request) -> Result<Reply, Error> {
         let wire = |error: std::io::Error| Error::Wire(error.to_string());
         let mut line = serde_json::to_vec(request).map_err(|error| Error::Wire(error.to_string()))?;
@@ -167,10 +166,10 @@ impl Remote {
     async fn reply(&mut self) -> Result<Reply, Error> {
         let mut line = String::new();
         let read = tokio::time::timeout(SILENT, self.output.read_line(&mut line)).await;
-        let read = read.map_err(|_| Error::Wire(format!("no reply within {} s", SILENT.as_secs())))?;
+        let read = read.map_err(|_| Error::Wire(format!("it was silent for {} s", SILENT.as_secs())))?;
         let read = read.map_err(|error| Error::Wire(error.to_string()))?;
         if read == 0 {
-            return Err(Error::Wire("exited without replying".into()));
+            return Err(Error::Wire("it ended without an answer".into()));
         }
         match serde_json::from_str(&line) {
             Ok(Reply::Failed(why)) => Err(Error::Wire(why)),

@@ -1,6 +1,5 @@
-//! Compares backup and restore of a local cluster with the same number of peer servers, which use `BGSAVE`
-//! and upload with curl. Runs alternate. Both use one SeaweedFS instance, and share all cores with it and the
-//! clients.
+//! Backup and restore of a local cluster, in turns with as many servers of the peer that save by `BGSAVE` and upload by curl. Both use
+//! one SeaweedFS, and share all cores with it and the clients.
 
 mod latency;
 mod load;
@@ -24,28 +23,27 @@ use crate::store::{Store, output};
 const SHARDS: u16 = 3;
 const SIZE: Size = Size { shards: SHARDS as usize, nodes: 1 };
 
-/// Duration of the baseline latency measurement before a backup.
+/// For how long latency is measured before a backup.
 const BEFORE: Duration = Duration::from_secs(3);
 
-/// Polling interval for `BGSAVE`.
+/// Between two looks at a `BGSAVE`.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A part of the benchmark, which produces one table.
+/// A table of the measurement.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Part {
-    /// Backup and restore times, compared with the peer.
+    /// The times of backup and restore, beside those of the peer.
     Times,
-    /// Client p99 latency during a backup, with a separate core for the masters.
+    /// Clients' p99 during a backup, with a core for the masters.
     Latency,
-    /// Master overhead of continuous archiving.
+    /// What the stream costs a master.
     Stream,
 }
 
-/// Measures each part over `rounds` pairs of runs, and returns the results as Markdown. Times are measured
-/// for every dataset size.
+/// Measures these parts, each by so many pairs of runs, and returns the figures as Markdown. The times are taken at each of the sizes.
 ///
 /// # Errors
-/// If a binary is missing or fails, or a restore is missing keys.
+/// If a program is missing or fails, or a restore lacks keys.
 pub async fn measure(parts: &[Part], megabytes: &[usize], rounds: usize) -> Result<String> {
     let mut tables = Vec::new();
     for part in parts {
@@ -88,7 +86,7 @@ fn ratios(some: &[f64], others: &[f64]) -> Vec<f64> {
     some.iter().zip(others).map(|(one, other)| one / other).collect()
 }
 
-/// Formats a table row of medians and ranges. Ratios are computed per pair of runs.
+/// Medians, each with the least and the most. The ratios are those of the pairs.
 pub(super) fn row(name: &str, unit: &str, some: &[f64], others: &[f64]) -> String {
     let cell = |values: &[f64], unit: &str| {
         let Spread { median, min, max } = Spread::of(values);
@@ -111,7 +109,7 @@ fn cluster(store: &Store, size: Size, rest: &Value) -> Value {
     store.with_secrets(cluster)
 }
 
-/// The measurements from a series of backups.
+/// The figures of some backups.
 #[derive(Default)]
 struct Runs {
     seconds: Vec<f64>,
@@ -164,7 +162,7 @@ async fn restore(store: &Store, keys: usize) -> Result<f64> {
     let local =
         Local::up(&cluster(store, SIZE, &json!({"restore": store.spec(json!({"cluster": "bench"}))})))
             .await?;
-    // Watch the log, because polling the status spawns a process each time and would use 5% of the CPU.
+    // To ask for the status would take a process each time, and a twentieth of the cores.
     while !local.log().contains("bench is ready") && began.elapsed() < SETTLE_WITHIN {
         tokio::time::sleep(LOOK / 4).await;
     }
@@ -174,7 +172,7 @@ async fn restore(store: &Store, keys: usize) -> Result<f64> {
     Ok(seconds)
 }
 
-/// The seconds until all servers have downloaded their snapshots and are serving.
+/// The seconds until all servers have fetched their files, and serve.
 fn download_and_load(store: &Store, peer: &Program, keys: usize) -> Result<f64> {
     let began = Instant::now();
     let servers = Servers::start(peer, |shard, folder| {
@@ -185,7 +183,7 @@ fn download_and_load(store: &Store, peer: &Program, keys: usize) -> Result<f64> 
     Ok(seconds)
 }
 
-/// Runs `work` for all shards concurrently.
+/// Does something for all shards at the same time.
 fn each_shard<T: Send>(work: impl Fn(u16) -> Result<T> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
         let work = &work;
@@ -197,7 +195,7 @@ fn each_shard<T: Send>(work: impl Fn(u16) -> Result<T> + Sync) -> Result<Vec<T>>
     })
 }
 
-/// One peer server per shard, with its snapshot directory.
+/// A server of the peer for each shard, with the folder of its snapshot.
 struct Servers(Vec<(Server, TempDir)>);
 
 impl Servers {

@@ -2,7 +2,7 @@
 
 use crate::cluster::Result;
 
-/// Commands per pipeline.
+/// Commands that are sent before their replies are read.
 const BATCH: usize = 1000;
 
 /// The name of a key: 16 bytes, the same as the load generators'.
@@ -10,15 +10,15 @@ pub fn key(number: usize) -> String {
     format!("key:{number:012}")
 }
 
-/// A value of the given size that no server will encode as an integer.
+/// A value of so many bytes that no server takes for a number.
 pub fn value(bytes: usize) -> String {
     "x".repeat(bytes)
 }
 
-/// Returns a section of a server's `INFO`.
+/// What a server answers to INFO.
 ///
 /// # Errors
-/// If the request fails.
+/// If it does not answer.
 pub fn info(connection: &mut redis::Connection, section: &str) -> Result<String> {
     Ok(redis::cmd("INFO").arg(section).query(connection)?)
 }

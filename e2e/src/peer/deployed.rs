@@ -1,5 +1,4 @@
-//! Compares an operator-managed shard with equivalently configured peers. The master has one core, and
-//! everything else shares the other.
+//! A shard as the operator runs it, beside peers that are set up alike. The master has one core, and all else the other.
 
 mod alike;
 mod clients;
@@ -50,7 +49,7 @@ impl Mode {
         let both = |load, goal| [false, true].map(|through_proxy| Case { load, through_proxy, goal });
         let reads = |pipeline, requests| Load { requests, ..Load::strings("GET", pipeline, scale) };
         let small = both(writes(scale), Goal::Ratio(1.3));
-        // Each run writes three times the dataset size, so it always includes an AOF rewrite.
+        // A turn writes three times as much as the data has, so none goes without a rewrite.
         let large = Load { requests: 3 * scale.served_keys, bytes: 1000, ..writes(scale) };
         match self {
             Self::Quorum => small.into(),
@@ -71,8 +70,7 @@ impl Case {
         let proxy = if self.through_proxy { ", proxy" } else { "" };
         let name = format!("{mode:?}{tls}{proxy}: {command} of {bytes} bytes, {}", pipelining(pipeline));
         let row = Row::new(name, Unit::PerSecond, self.goal).among(Group::Deployed);
-        // Omit the floor: a proxy batches requests from many clients, so the master makes fewer read calls
-        // than the floor does.
+        // A proxy joins the requests of many clients, so its master has fewer reads to do than the floor.
         if self.through_proxy { row } else { row.with_floor() }
     }
 }
@@ -81,9 +79,9 @@ impl Case {
 struct Loaded {
     clients: Vec<Link>,
     clock: Clock,
-    /// The nodes to wait for after a run. `None` if runs cause no background work.
+    /// None if a turn leaves no work behind.
     nodes: Option<Nodes>,
-    /// The CPU clock at the end of the last run with writes.
+    /// The time on the clock at which the last turn with writes ended.
     counted_s: Option<f64>,
 }
 
@@ -99,15 +97,15 @@ impl Loaded {
         Ok(Self { clients: shard.clients(false)?, clock: floor.target.clock, nodes: None, counted_s: None })
     }
 
-    /// Requests per second.
+    /// Requests in a second.
     fn rate(&mut self, script: &Script) -> Result<f64> {
         let per_s = script.run(&mut self.clients)?;
         self.nodes.as_mut().map_or(Ok(()), Nodes::rest)?;
         Ok(per_s)
     }
 
-    /// Requests per master CPU-second. An fsync may happen after the run that caused it, so for writes, CPU
-    /// time between runs is charged to the next run.
+    /// Requests in a second of the master's processor time. A file may be synced after the turn that wrote it, so with writes the
+    /// time between two turns counts for the second.
     fn rate_by_processor(&mut self, script: &Script) -> Result<f64> {
         let before_s = self.counted_s.map_or_else(|| self.clock.seconds(), Ok)?;
         self.rate(script)?;
@@ -126,7 +124,7 @@ pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     waiting(bench, rounds, report);
 }
 
-/// Measures the master's CPU cost per request for one shard configuration.
+/// What requests cost the master of one kind of shard.
 fn costs(bench: &Bench, mode: Mode, has_tls: bool, rounds: usize, report: &mut Report) {
     let cases = mode.cases(bench.scale);
     let rows: Vec<Row> = cases.iter().map(|case| case.row(mode, has_tls)).collect();
@@ -153,7 +151,7 @@ fn costs(bench: &Bench, mode: Mode, has_tls: bool, rounds: usize, report: &mut R
     });
 }
 
-/// Measures the throughput cost of waiting for a replica.
+/// What clients lose if their writes wait for a replica.
 fn waiting(bench: &Bench, rounds: usize, report: &mut Report) {
     let rows = [
         Row::new("Async with two replicas", Unit::PerSecond, Goal::None),

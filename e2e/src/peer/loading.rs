@@ -1,5 +1,4 @@
-//! Measures how quickly a shard regains a copy of its data: by loading a snapshot, or by a full resync to a
-//! real replica. Uses all cores.
+//! How long a shard lacks a copy: the load of a snapshot, and a full synchronisation with a real replica, on all cores.
 
 use std::path::Path;
 use std::time::Instant;
@@ -10,7 +9,7 @@ use super::table::{Goal, Group, Row, Unit};
 use super::{Bench, fill};
 use crate::cluster::{Error, Result};
 
-/// Upper bound on per-key memory excluding the value. Only used for the row label.
+/// Bytes that a key takes in memory beside its value, at the most: for the name of the row.
 const KEY: usize = 49;
 
 pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
@@ -42,7 +41,7 @@ struct Master<'a> {
     program: Program,
     snapshot: &'a Path,
     keys: usize,
-    /// The most recently started server.
+    /// The last one that has loaded the snapshot.
     server: Option<Server>,
 }
 

@@ -1,4 +1,4 @@
-//! Alternates benchmark runs between the servers, and collects results and failures.
+//! One run of the benchmark: lets servers take turns, and keeps their figures and failures.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,10 +8,10 @@ use super::page::Columns;
 use super::table::{self, Row};
 use crate::cluster::{Error, Result};
 
-/// The measured rows and any failures.
+/// The rows that were measured, and what has failed.
 pub struct Report {
     columns: Columns,
-    /// The lowercase row filter.
+    /// Chooses the rows; in lower case.
     pattern: String,
     pub(super) figures: Vec<Figures>,
     failures: Vec<String>,
@@ -25,16 +25,16 @@ impl Report {
         Self { columns, pattern, figures: Vec::new(), failures: Vec::new(), began, last_row: began }
     }
 
-    /// The section of docs/reference/benchmarks.md.
+    /// The section of docs/performance.md.
     #[must_use]
     pub fn section(&self) -> String {
         self.columns.section(&table::machine(), &self.figures)
     }
 
-    /// Checks that all selected rows were measured.
+    /// Nothing, if all chosen rows were measured.
     ///
     /// # Errors
-    /// Lists all failures.
+    /// All that has failed.
     pub fn complete(&self) -> Result<()> {
         if self.failures.is_empty() { Ok(()) } else { Err(Error::Unexpected(self.failures.join("\n"))) }
     }
@@ -43,7 +43,7 @@ impl Report {
         self.figures.is_empty() && self.failures.is_empty()
     }
 
-    /// Runs `work`, which starts servers and measures `rows`, if any of those rows is selected.
+    /// Runs what starts the servers for `rows` and measures them, if one of the rows is chosen.
     pub(super) fn attempt(&mut self, rows: &[Row], work: impl FnOnce(&mut Self) -> Result<()>) {
         if let Some(row) = self.first_chosen(rows)
             && let Err(error) = work(self)
@@ -52,8 +52,8 @@ impl Report {
         }
     }
 
-    /// Runs each side `rounds` times if any of the rows is selected. Each run returns one value per row. A
-    /// side that fails is skipped from then on.
+    /// Gives each side so many turns, if one of the rows is chosen. A turn returns a value for each row. A side that fails
+    /// drops out.
     pub(super) fn turns<S>(
         &mut self,
         rows: &[Row],

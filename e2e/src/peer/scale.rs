@@ -1,26 +1,26 @@
-//! Benchmark workload sizes.
+//! How much is done in one run.
 
 use std::time::Duration;
 
-/// The size of the benchmark workload.
+/// How much is done in one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
-    /// Requests in a throughput run without pipelining. Pipelined runs send [`Scale::PIPELINED`] times as
-    /// many. Alternating runs use a fraction of this.
+    /// Requests of a throughput run without pipelining; pipelined ones do [`Scale::PIPELINED`] times as many. Where servers
+    /// take turns, a turn is a part of that.
     pub requests: usize,
-    /// Number of distinct keys or collection elements in the throughput and latency tests.
+    /// Different keys, or elements of the one collection, of requests for throughput and latency.
     pub served_keys: usize,
-    /// Number of keys in the memory test.
+    /// Keys that memory is measured with.
     pub keys: usize,
-    /// Number of small collections in the memory test.
+    /// Small collections that memory is measured with.
     pub collections: usize,
-    /// Number of elements in a large collection.
+    /// Elements of a big collection.
     pub elements: usize,
-    /// Number of keys with 64-byte values in the snapshot tests.
+    /// Keys of the snapshot, of 64-byte values.
     pub snapshot_keys: usize,
-    /// Number of keys with 1000-byte values in the migration and snapshot tests.
+    /// Keys that move from one master to another, or are in a snapshot, of 1000-byte values.
     pub moved_keys: usize,
-    /// Duration of the baseline measurement before a snapshot.
+    /// How long the load of a snapshot is watched before it.
     pub before_snapshot: Duration,
     /// How long latency is measured.
     pub latency: Duration,
@@ -29,10 +29,10 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// Request multiplier for pipelined runs, so that they take about as long as unpipelined ones.
+    /// Pipelined throughput runs do so many times more requests: they take about as long.
     pub const PIPELINED: usize = 15;
 
-    /// The workload for published results.
+    /// For figures to publish.
     pub const FULL: Self = Self {
         requests: 200_000,
         served_keys: 100_000,
@@ -46,8 +46,8 @@ impl Scale {
         idle: 10_000,
     };
 
-    /// A smaller workload that covers all rows in a few minutes. The snapshot is smaller, but key and element
-    /// counts are unchanged because they determine the hash table load factor.
+    /// For a look: all rows in some minutes. A smaller snapshot than the full one's; keys and elements are as many,
+    /// because the fill of a table depends on their number.
     pub const QUICK: Self = Self {
         requests: 50_000,
         collections: 10_000,

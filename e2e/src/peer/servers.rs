@@ -1,4 +1,4 @@
-//! Benchmark server processes, pinned to a core and given their own ports and directories.
+//! Servers under measurement: processes on a core of their own, with ports and folders of their own.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -12,13 +12,13 @@ use super::link::Link;
 use super::{ALL_CORES, SERVER_CORE, process};
 use crate::cluster::{Error, Result};
 
-/// Startup timeout, which allows for loading a large snapshot.
+/// How long a server may take to serve; a big snapshot may have to be loaded.
 const START_WITHIN: Duration = Duration::from_secs(120);
-/// Request timeout.
+/// How long a request may take before a measurement is given up.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// Readiness polling interval. Each poll slows down a server that is loading.
+/// Between two looks at whether a server serves. Each takes time from a server that loads.
 const POLL: Duration = Duration::from_millis(10);
-/// Settings for all servers. `maxclients` allows for both the idle and the active connections.
+/// Settings of every server; room for the idle connections beside those that load it.
 const SETTINGS: [&str; 10] = [
     "--bind",
     "127.0.0.1",
@@ -32,23 +32,23 @@ const SETTINGS: [&str; 10] = [
     "no",
 ];
 
-/// A server binary.
+/// A server program.
 #[derive(Clone, Debug)]
 pub struct Program {
     path: PathBuf,
     /// `io-threads`
     io_threads: usize,
-    /// The cores that the server may use.
+    /// What it may run on.
     cores: &'static [usize],
     /// Its name and version.
     pub version: String,
 }
 
 impl Program {
-    /// Inspects the binary at `path`.
+    /// The program at `path`.
     ///
     /// # Errors
-    /// If it cannot run, or its `--version` output is not in the Redis format.
+    /// If it does not run, or does not tell its version as Redis does.
     pub fn new(path: PathBuf) -> Result<Self> {
         let output = Command::new(&path).arg("--version").output().map_err(|error| failed(&path, &error))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -56,21 +56,21 @@ impl Program {
         Ok(Self { path, io_threads: 1, cores: &[SERVER_CORE], version })
     }
 
-    /// Returns a copy that runs on all cores.
+    /// This server on all cores.
     #[must_use]
     pub fn everywhere(&self) -> Self {
         Self { cores: &ALL_CORES, ..self.clone() }
     }
 
-    /// Returns a copy that runs on all cores with the given number of I/O threads.
+    /// This server with so many threads for clients, on all cores.
     #[must_use]
     pub fn threaded(&self, io_threads: usize) -> Self {
         Self { io_threads, ..self.everywhere() }
     }
 }
 
-/// Extracts a name such as "Valkey 9.1.2" from `--version` output. Our node reports the compatible Redis
-/// version there, and its own version in the build field.
+/// "Valkey 9.1.2" of what `--version` prints. Our node tells the version of Redis that it speaks like, and its own
+/// as the build.
 fn version(text: &str) -> Option<String> {
     let (name, rest) = text.split_once(" server v=")?;
     let own = rest.split_whitespace().find_map(|word| word.strip_prefix("build=kv-"));
@@ -81,7 +81,7 @@ fn failed(program: &Path, problem: &dyn std::fmt::Display) -> Error {
     Error::Command { command: program.display().to_string(), output: problem.to_string() }
 }
 
-/// A child process that is killed on drop.
+/// A process that ends with this value.
 pub struct Process(Child);
 
 impl Process {
@@ -109,21 +109,21 @@ impl Process {
         self.0.id()
     }
 
-    /// Checks that the process is still running.
+    /// Nothing, as long as it runs.
     ///
     /// # Errors
-    /// If it has exited.
+    /// If it has ended.
     pub fn runs(&mut self) -> Result<()> {
         match self.0.try_wait()? {
             None => Ok(()),
-            Some(status) => Err(Error::Unexpected(format!("the process exited: {status}"))),
+            Some(status) => Err(Error::Unexpected(format!("it ended: {status}"))),
         }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // These fail only if the process has already exited.
+        // Both fail only where it has ended.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -137,27 +137,27 @@ pub fn on_cores(cores: &[usize], program: &Path) -> Command {
     command
 }
 
-/// A running server. Dropping it kills the process and removes its directory.
+/// A running server. It ends with this value, and its folder with it.
 pub struct Server {
     process: Process,
     folder: TempDir,
-    /// The listen address.
+    /// Where it listens.
     pub address: SocketAddr,
 }
 
 impl Server {
-    /// Starts an empty server and waits until it is ready.
+    /// Starts an empty server, and waits until it serves.
     ///
     /// # Errors
-    /// If the server does not become ready.
+    /// If it does not.
     pub fn start(program: &Program) -> Result<Self> {
         Self::start_with(program, &[])
     }
 
-    /// Starts a server with additional settings.
+    /// Starts a server with more settings.
     ///
     /// # Errors
-    /// If the server does not become ready.
+    /// If it does not.
     pub fn start_with(program: &Program, settings: &[&str]) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
         Self::start_in(program, folder, settings)
@@ -175,14 +175,14 @@ impl Server {
         Self::of(&program.path, process, folder, address)
     }
 
-    /// Waits until a process is ready. Its output is expected in the file `log` in `folder`.
+    /// Waits until a process serves. Its output goes to the file `log` in its folder.
     pub(super) fn of(program: &Path, process: Process, folder: TempDir, address: SocketAddr) -> Result<Self> {
         Self::once(program, process, folder, address, |server| {
             Ok(redis::cmd("PING").exec(&mut server.connect()?)?)
         })
     }
 
-    /// Like [`Server::of`], with a custom readiness probe.
+    /// As [`Server::of`], for a process that serves once `probe` succeeds.
     pub(super) fn once(
         program: &Path,
         process: Process,
@@ -194,15 +194,15 @@ impl Server {
         let mut server = Self { process, folder, address };
         server.serves(probe).map_err(|problem| {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
-            failed(program, &format!("{problem}; server log: {said}"))
+            failed(program, &format!("{problem}; it said: {said}"))
         })?;
         Ok(server)
     }
 
-    /// Kills the server and starts `program` on its files. Also returns the seconds until it was ready.
+    /// Ends it as a crash does, and starts `program` on its files; how long it took until that served, in seconds.
     ///
     /// # Errors
-    /// If the server does not become ready.
+    /// If it does not serve.
     pub fn restart(self, program: &Program) -> Result<(Self, f64)> {
         let Self { process, folder, .. } = self;
         drop(process);
@@ -211,7 +211,7 @@ impl Server {
         Ok((server, began.elapsed().as_secs_f64()))
     }
 
-    /// Saves a snapshot, stops the server and returns its directory.
+    /// Ends it, and returns a folder with its snapshot.
     pub(super) fn into_snapshot(self) -> Result<TempDir> {
         let mut link = self.link()?;
         link.ask::<()>("BGSAVE")?;
@@ -219,7 +219,7 @@ impl Server {
         Ok(self.folder)
     }
 
-    /// Starts a server from the snapshot in another directory.
+    /// Starts a server on the snapshot that is in another folder.
     pub(super) fn load(program: &Program, from: &Path, settings: &[&str]) -> Result<Self> {
         const SNAPSHOT: &str = "dump.rdb";
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
@@ -244,10 +244,10 @@ impl Server {
         }
     }
 
-    /// Opens a connection.
+    /// A connection.
     ///
     /// # Errors
-    /// If connecting fails.
+    /// If it is not accepted.
     pub fn connect(&self) -> Result<redis::Connection> {
         let client = redis::Client::open(format!("redis://{}", self.address))?;
         let connection = client.get_connection_with_timeout(ANSWER_WITHIN)?;
@@ -256,16 +256,16 @@ impl Server {
         Ok(connection)
     }
 
-    /// The server's PID.
+    /// Its process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// Waits for the RSS to stabilize, and returns it in bytes.
+    /// Resident bytes, as soon as they stay about the same.
     ///
     /// # Errors
-    /// If the process has exited.
+    /// If the process is gone.
     pub fn settled_rss(&self) -> Result<f64> {
         const CALM: Duration = Duration::from_millis(500);
         const AT_MOST: Duration = Duration::from_secs(5);
@@ -284,7 +284,7 @@ impl Server {
     }
 }
 
-/// Repeats a request until its reply satisfies `is_wanted`.
+/// Repeats a request until its reply is as wanted.
 pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -300,7 +300,7 @@ pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> 
     }
 }
 
-/// Pins all threads of a running process to one core.
+/// Keeps all threads of a running process on one core.
 pub(super) fn move_to(core: usize, pid: u32) -> Result<()> {
     let output =
         Command::new("taskset").args(["-a", "-p", "-c", &core.to_string(), &pid.to_string()]).output()?;
@@ -315,7 +315,7 @@ pub(super) fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Finds a currently unused port.
+/// A port that nobody has at the moment.
 ///
 /// # Errors
 /// If there is none.

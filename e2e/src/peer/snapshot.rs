@@ -1,4 +1,4 @@
-//! Measures a snapshot under full write load: its memory use, duration and effect on latency.
+//! A snapshot while clients write as fast as they can: its memory, how long it takes, how long it holds others up.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,21 +14,20 @@ use super::throughput::Load;
 use super::{Bench, Scale, Scenario, client, fill, process};
 use crate::cluster::{Error, Result, info_number};
 
-/// Value size in bytes.
+/// Bytes of a value.
 const VALUE: usize = 64;
-/// Upper bound on per-key memory in either server. Only used for the row label.
+/// Bytes that a key takes at the most in either server: for the name of the row.
 const KEY: usize = 113;
 /// How long a snapshot may take.
 const WITHIN: Duration = Duration::from_secs(300);
-/// Polling interval for the server's state.
+/// Between two looks at the server's memory and state.
 const LOOK: Duration = Duration::from_millis(20);
-/// Interval between probe requests.
+/// Between two requests of the prober.
 const PROBE: Duration = Duration::from_micros(500);
-/// Memory sampling interval. This is longer, because counting pages shared with child processes costs CPU
-/// time.
+/// Memory is looked at less often while there are children: counting shared pages costs processor time.
 const COUNT: Duration = Duration::from_millis(200);
 
-/// A snapshot of `keys` keys that are continuously overwritten at random.
+/// So many keys, all written again and again at random while the snapshot is made.
 pub(super) struct Snapshot {
     keys: usize,
 }
@@ -61,17 +60,17 @@ impl Scenario for Snapshot {
         let server = Server::start(program)?;
         fill::strings(&server, self.keys, VALUE)?;
         server.settled_rss()?;
-        // Effectively unlimited: the generator is killed before it finishes.
+        // More requests than can be done: the generator is ended.
         let load =
             Load { command: "SET", requests: 2_000_000_000, pipeline: 16, bytes: VALUE, keys: self.keys };
         let mut generator = bench.generator.start(&server, &load)?;
         let prober = Prober::start(server.address)?;
         std::thread::sleep(bench.scale.before_snapshot);
         let saved = save(&server)?;
-        generator.runs()?; // the load must have lasted for the whole snapshot
+        generator.runs()?; // else this was no load
         drop(generator);
         let (probes, steal) = prober.stop()?;
-        // Skip the generator's startup, which would look like a server pause.
+        // The generator's start is no pause of the server.
         let before = during(&probes, saved.began - bench.scale.before_snapshot / 2, saved.began - PROBE);
         let meanwhile = during(&probes, saved.began, saved.ended);
         let longest = |probes: &[Probe]| steal.times(probes).into_iter().fold(0.0, f64::max);
@@ -81,12 +80,12 @@ impl Scenario for Snapshot {
     }
 }
 
-/// The measurements of one snapshot.
+/// What making a snapshot came to.
 struct Saved {
     began: Instant,
     ended: Instant,
     extra_mb: f64,
-    /// Commands processed during the snapshot.
+    /// Commands that were done meanwhile.
     commands: f64,
 }
 
@@ -129,15 +128,15 @@ fn save(server: &Server) -> Result<Saved> {
     Ok(Saved { began, ended, extra_mb: (most - memory_before) / 1e6, commands })
 }
 
-/// The send time and latency of a completed request.
+/// A request that was answered: when it was sent, and what it took.
 type Probe = (Instant, Duration);
 
-/// The probes that were in flight between `from` and `to`.
+/// Those that were under way between two times.
 fn during(probes: &[Probe], from: Instant, to: Instant) -> Vec<Probe> {
     probes.iter().filter(|(sent, took)| *sent + *took >= from && *sent <= to).copied().collect()
 }
 
-/// A client that repeatedly queries one key.
+/// A client that asks for a key, again and again.
 struct Prober {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<(Vec<Probe>, Steal)>>,
@@ -151,8 +150,7 @@ impl Prober {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            // Raise the priority above the load generator's, so that the prober measures server pauses rather
-            // than its own scheduling delays. Requires root.
+            // It shares the core with the load, and is to see the server's pauses, not its own. Only root may do that.
             let _ = rustix::process::setpriority_process(None, -20);
             let (mut probes, mut steal) = (Vec::new(), Steal::new(Instant::now()));
             let request = format!("EXISTS {}\r\n", client::key(0));

@@ -1,14 +1,14 @@
-//! Defines report rows, and inserts the report into a document.
+//! The rows of the report, and its place in a document.
 
 use super::figures::{Figures, Side};
 use super::page::Columns;
 
-/// Start marker of the generated section.
+/// What begins the section in a document that this module replaces.
 const BEGIN: &str = "<!-- `make bench` writes from here -->";
-/// End marker of the generated section.
+/// What ends it.
 const END: &str = "<!-- to here -->";
 
-/// The unit of a measurement.
+/// What a value means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Requests per second.
@@ -25,7 +25,7 @@ pub enum Unit {
     Megabytes,
     /// Millions of bytes per second.
     MegabytesPerSecond,
-    /// A percentage.
+    /// Parts of a hundred.
     Percent,
 }
 
@@ -49,14 +49,14 @@ impl Unit {
     }
 }
 
-/// A row's target, which is a minimum or a maximum depending on the unit.
+/// What a row should come to at least, or at most, as its unit has it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
-    /// A multiple of the peer's value.
+    /// So many times the peer's.
     Ratio(f64),
-    /// An absolute value.
+    /// This value.
     Value(f64),
-    /// No target; the row only provides context.
+    /// It is there to understand another row by.
     None,
 }
 
@@ -99,7 +99,7 @@ impl Row {
         Self { name: name.into(), unit, goal, group: Group::Others, has_floor: false }
     }
 
-    /// Places this row in the commands table.
+    /// This row, in the table of commands.
     #[must_use]
     pub fn among_commands(self) -> Self {
         self.among(Group::Commands)
@@ -109,7 +109,7 @@ impl Row {
         Self { group, ..self }
     }
 
-    /// Adds a floor column to this row, which must measure CPU time.
+    /// This row, which is of processor time, with the floor beside it.
     pub(super) fn with_floor(self) -> Self {
         Self { has_floor: true, ..self }
     }
@@ -119,7 +119,7 @@ impl Row {
         side != Side::Floor || self.has_floor
     }
 
-    /// Whether a lowercase pattern selects this row.
+    /// Whether a pattern in lower case asks for this row.
     #[must_use]
     pub fn is_called(&self, pattern: &str) -> bool {
         self.name.to_lowercase().contains(pattern) || self.group.pattern() == pattern
@@ -152,14 +152,14 @@ pub(super) fn times(ratio: f64) -> String {
     format!("{ratio:.2} ×")
 }
 
-/// A row and its measurements, one per run.
+/// A row with what was measured of it, a value for each run.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// The row.
     pub row: Row,
-    /// Our node's values.
+    /// Of our node.
     pub ours: Vec<f64>,
-    /// The peer's values.
+    /// Of the peer.
     pub peer: Vec<f64>,
 }
 
@@ -170,30 +170,30 @@ impl Measured {
         Self { row, ours: Vec::new(), peer: Vec::new() }
     }
 
-    /// A progress line with the results, the goal, and whether it was met.
+    /// Its line for whoever runs the benchmark: the figures, the goal, and whether it was reached.
     #[must_use]
     pub fn line(&self) -> String {
         Columns::pair("", "").progress(&Figures::of_pair(self))
     }
 }
 
-/// Renders the document section, with the host description and the results.
+/// The section of the document: on which machine what was measured, and the table.
 #[must_use]
 pub fn section(machine: &str, ours: &str, peer: &str, measured: &[Measured]) -> String {
     Columns::pair(ours, peer).section(machine, &Vec::from_iter(measured.iter().map(Figures::of_pair)))
 }
 
-/// Replaces the marked section of `document` with `section`.
+/// `document` with `section` in the place of the marked one.
 ///
 /// # Errors
-/// If the markers are missing.
+/// If nothing is marked; the text says so.
 pub fn replace(document: &str, section: &str) -> Result<String, String> {
     let parts = document.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let (before, after) = parts.ok_or_else(|| format!("there is no section between {BEGIN} and {END}"))?;
     Ok(format!("{before}{BEGIN}\n{section}{END}{after}"))
 }
 
-/// A short description of this host.
+/// This machine in a few words.
 #[must_use]
 pub fn machine() -> String {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

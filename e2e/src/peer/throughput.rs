@@ -1,4 +1,4 @@
-//! Measures throughput and server CPU time per request, using the Valkey or Redis load generator.
+//! Requests per second, and what each costs the server: by Valkey's or Redis' own load generator.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,18 @@ use super::table::{Goal, Group, Row, Unit};
 use super::{Bench, CLIENT_CORE, Scale, fill};
 use crate::cluster::{Error, Result};
 
-/// Number of client connections.
+/// Connections of a run.
 pub const CONNECTIONS: usize = 50;
-/// String size in bytes.
+/// Bytes of a string.
 const STRING: usize = 64;
-/// Element size in bytes.
+/// Bytes of an element.
 const ELEMENT: usize = 8;
 
 /// A load generator.
 #[derive(Clone, Debug)]
 pub struct Generator(PathBuf);
 
-/// The server under load.
+/// A server to load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub address: SocketAddr,
@@ -42,36 +42,36 @@ impl Target {
     }
 }
 
-/// A workload for the load generator.
+/// What a generator is to do.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// One of the generator's tests.
     pub command: &'static str,
-    /// Total number of requests.
+    /// Requests in all.
     pub requests: usize,
-    /// Pipeline depth.
+    /// Requests that a connection sends at once.
     pub pipeline: usize,
-    /// Value size in bytes.
+    /// Bytes of a value.
     pub bytes: usize,
-    /// Number of distinct keys or elements to choose from at random.
+    /// Different keys or elements, chosen at random.
     pub keys: usize,
 }
 
 impl Load {
-    /// The standard SET or GET workload.
+    /// SETs or GETs as in the table.
     #[must_use]
     pub fn strings(command: &'static str, pipeline: usize, scale: Scale) -> Self {
         let requests = scale.requests * if pipeline == 1 { 1 } else { Scale::PIPELINED };
         Self { command, requests, pipeline, bytes: STRING, keys: scale.served_keys }
     }
 
-    /// Like [`Load::strings`], but sized to take a few hundred milliseconds.
+    /// As [`Load::strings`], for some tenths of a second.
     pub(super) fn turn(command: &'static str, pipeline: usize, scale: Scale) -> Self {
         let requests = if pipeline == 1 { scale.requests / 10 } else { scale.requests };
         Self { requests, ..Self::strings(command, pipeline, scale) }
     }
 
-    /// The actual request count, since the generator sends only whole pipelines.
+    /// The requests that are sent: the generator knows whole pipelines only.
     fn requests(&self) -> usize {
         self.requests.next_multiple_of(CONNECTIONS * self.pipeline)
     }
@@ -97,29 +97,29 @@ impl Load {
     }
 }
 
-/// The result of a run.
+/// What a run came to.
 #[derive(Clone, Copy, Debug)]
 pub struct Ran {
     /// Requests per second.
     pub per_s: f64,
-    /// Server CPU time per request, in microseconds.
+    /// Microseconds of the server's processor time for each.
     pub cpu_us: f64,
-    /// Main thread CPU time per request, in microseconds.
+    /// Microseconds of that which its main thread used.
     pub main_us: f64,
 }
 
 impl Generator {
-    /// Uses the load generator in the server's directory, or else `redis-benchmark` from `PATH`.
+    /// The one beside the server program, else redis-benchmark on the PATH.
     #[must_use]
     pub fn beside(server: &Path) -> Self {
         let beside = ["valkey-benchmark", "redis-benchmark"].map(|name| server.with_file_name(name));
         Self(beside.into_iter().find(|path| path.is_file()).unwrap_or_else(|| "redis-benchmark".into()))
     }
 
-    /// Runs a workload to completion.
+    /// Loads a server until all requests are answered.
     ///
     /// # Errors
-    /// If the generator fails, or its output cannot be parsed.
+    /// If the generator fails, or says nothing that we understand.
     pub fn run(&self, server: &Server, load: &Load) -> Result<Ran> {
         self.send(server, load, &load.test())
     }
@@ -132,7 +132,7 @@ impl Generator {
         self.send_to(Target::process(server.address, server.pid()), load, request)
     }
 
-    /// Like [`Generator::run`], against a server that was started elsewhere.
+    /// Like [`Generator::run`], at a server that something else has started.
     pub(super) fn run_at(&self, address: SocketAddr, pid: u32, load: &Load) -> Result<Ran> {
         self.send_to(Target::process(address, pid), load, &load.test())
     }
@@ -157,7 +157,7 @@ impl Generator {
         Ok(Ran { per_s, cpu_us: each_us(cpu_s), main_us: each_us(main_s) })
     }
 
-    /// Runs a workload at low priority until the returned process is dropped.
+    /// Loads a server until the value returned is dropped. It gives way to others on its core.
     ///
     /// # Errors
     /// If the generator cannot be started.
@@ -183,11 +183,11 @@ fn per_second(csv: &str) -> Option<f64> {
 struct Throughput {
     command: &'static str,
     pipeline: usize,
-    /// Target speedup over the peer.
+    /// How many times as fast as the peer we mean to be.
     goal: f64,
 }
 
-/// All benchmarked configurations.
+/// All that are measured.
 fn all() -> Vec<Throughput> {
     let strings = [(1, 1.1), (16, 1.3), (64, 1.3)]
         .into_iter()
@@ -231,7 +231,7 @@ pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     }
 }
 
-/// Formats a pipeline depth for a row label.
+/// The length of a pipeline, for the name of a row.
 pub(super) fn pipelining(pipeline: usize) -> String {
     if pipeline == 1 { "no pipelining".into() } else { format!("pipeline {pipeline}") }
 }

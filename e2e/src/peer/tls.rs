@@ -19,7 +19,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// The Secret key names for the CA, certificate and private key.
+    /// Authority, certificate and key, as a Secret calls them.
     pub(super) const FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
     pub(super) fn new() -> io::Result<Self> {

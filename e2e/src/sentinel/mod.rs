@@ -1,4 +1,4 @@
-//! Compares failover with Valkey and Sentinel, using local processes, the same faults and the same client.
+//! Failover beside that of Valkey with Sentinel: the same faults, the same client, processes of this machine.
 
 mod ours;
 mod valkey;
@@ -17,29 +17,29 @@ use ours::Ours;
 use valkey::Valkey;
 use writer::{MASTER, Writer};
 
-/// Delay before retrying `SENTINEL FAILOVER`.
+/// Between two tries to ask for another master.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Number of writes to wait for before and after a fault.
+/// Writes before a fault, and after it.
 const WRITES: usize = 200;
 
-/// A master and two replicas with automatic failover.
+/// Three servers of one data set, one of them the master, that something fails over.
 trait World {
-    /// The Sentinel addresses.
+    /// Addresses at which the Sentinel protocol is spoken.
     fn sentinels(&self) -> Vec<String>;
 
-    /// Waits until all servers are running and in sync, and returns the master's address.
+    /// Waits until all servers run and are in sync; the address of the master.
     async fn settled(&mut self) -> Result<String>;
 
     /// Sends a signal to the process of the master.
     async fn signal(&mut self, master: &str, signal: Signal) -> Result<()>;
 }
 
-/// A fault to inject into the master.
+/// What is done to a master.
 #[derive(Clone, Copy)]
 enum Fault {
     Signal(Signal),
-    /// Freeze the master until it is replaced.
+    /// Until another one leads.
     Freeze,
     /// `SENTINEL FAILOVER`.
     Switchover,
@@ -52,7 +52,7 @@ const FAULTS: [(&str, Fault); 4] = [
     ("`SENTINEL FAILOVER`", Fault::Switchover),
 ];
 
-/// The results for one kind of fault.
+/// What came of a fault.
 struct Series {
     refused: Vec<f64>,
     acknowledged: usize,
@@ -67,11 +67,10 @@ impl Series {
     }
 }
 
-/// Runs each fault `rounds` times against both systems. `peer` is the Valkey server binary, which also runs
-/// the sentinels.
+/// Measures both, each fault `rounds` times; Valkey is the server program at `peer`, which can be a sentinel too.
 ///
 /// # Errors
-/// If a binary is missing, or either system does not recover.
+/// If a program is missing, or one side does not recover.
 pub async fn compare(peer: &Path, rounds: usize) -> Result<String> {
     let version = Program::new(peer.to_owned())?.version;
     let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
@@ -136,7 +135,7 @@ async fn switch_over(sentinels: &[String]) -> Result<()> {
     loop {
         let answer = redis::cmd("SENTINEL").arg("FAILOVER").arg(MASTER).query_async(&mut sentinel).await;
         match answer {
-            // Both systems reject a failover shortly after the previous one.
+            // The last change is not long over, for either of them.
             Err(error) if error.code() == Some("INPROG") && began.elapsed() < SETTLE_WITHIN => {
                 tokio::time::sleep(AGAIN).await;
             }

@@ -1,5 +1,4 @@
-//! A typical non-cluster Valkey deployment: three servers, three sentinels, and a supervisor that restarts
-//! exited servers.
+//! Valkey as its users run it without a cluster: three servers, three sentinels, and something that restarts who ends.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,7 +18,7 @@ use crate::scenario::SETTLE_WITHIN;
 
 const SERVERS: usize = 3;
 const QUORUM: usize = 2;
-/// Delay before restarting an exited server, matching that of our nodes.
+/// After this time a server is started again that has ended, as ours is.
 const RESTART: Duration = Duration::from_secs(1);
 
 /// A server or sentinel.
@@ -30,7 +29,7 @@ struct Process {
     ended: Option<Instant>,
 }
 
-/// Server and sentinel processes, killed on drop.
+/// Servers and sentinels; they end with this value.
 pub struct Valkey {
     program: PathBuf,
     servers: Vec<Process>,
@@ -101,7 +100,7 @@ impl Valkey {
         Ok(())
     }
 
-    /// The master's address, if all sentinels agree on it and all replicas are in sync.
+    /// The master that all sentinels name, if it has all replicas in sync.
     async fn settled_now(&self) -> redis::RedisResult<Option<String>> {
         let mut named = Vec::new();
         for sentinel in self.sentinels() {

@@ -1,5 +1,5 @@
-//! A Sentinel client used for both systems. It discovers the master and writes consecutive numbers to it.
-//! After an error it rediscovers the master and skips that number, whose outcome is unknown.
+//! A client of Sentinel, the same for both sides: it asks any sentinel for the master and writes numbers there, one after
+//! the other. After an error it asks again, and leaves the number: nobody knows what became of it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,20 +13,20 @@ use crate::ledger::route::{Access, CONNECT};
 
 /// The name that sentinels know the master by.
 pub const MASTER: &str = "shop";
-/// Write timeout, after which the client rediscovers the master.
+/// How long a write may take until the client asks for the master again.
 const ANSWER: Duration = Duration::from_millis(500);
-/// Interval between the starts of consecutive writes.
+/// From the beginning of a write to that of the next.
 const PACE: Duration = Duration::from_millis(2);
-/// Retry interval when no sentinel reports a master.
+/// Between two questions for a master that nobody can name.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
-/// Timeout for writes to resume.
+/// How long a writer may take to write again.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Keys per read pipeline.
+/// Keys that are read in one go.
 const CHUNK: usize = 500;
 
 type Acknowledged = Arc<Mutex<Vec<(u64, Instant)>>>;
 
-/// A background writer, stopped on drop.
+/// A writer; it ends with this value.
 pub struct Writer {
     sentinels: Vec<String>,
     acknowledged: Acknowledged,
@@ -34,7 +34,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts writing.
+    /// Starts to write.
     #[must_use]
     pub fn start(sentinels: Vec<String>) -> Self {
         let acknowledged = Acknowledged::default();
@@ -42,10 +42,10 @@ impl Writer {
         Self { sentinels, acknowledged, task }
     }
 
-    /// Waits for `more` further acknowledged writes.
+    /// Waits until so many more writes were acknowledged.
     ///
     /// # Errors
-    /// On timeout.
+    /// If that takes too long.
     pub async fn wait_for_more(&self, more: usize) -> Result<()> {
         let (wanted, began) = (lock(&self.acknowledged).len() + more, Instant::now());
         while lock(&self.acknowledged).len() < wanted {
@@ -62,7 +62,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The longest gap between acknowledged writes that ended after `since`, in milliseconds.
+    /// The longest time from one acknowledged write to the next, of which the second came after `since`, in milliseconds.
     #[must_use]
     pub fn longest_ms(&self, since: Instant) -> f64 {
         let acknowledged = lock(&self.acknowledged);
@@ -71,7 +71,7 @@ impl Writer {
         gaps.max().unwrap_or_default().as_secs_f64() * 1000.0
     }
 
-    /// Stops writing. Returns the number of acknowledged writes, and how many of them the master is missing.
+    /// Ends the writing; how many writes were acknowledged, and how many of these the master does not have.
     ///
     /// # Errors
     /// If the master cannot be read.
@@ -125,13 +125,13 @@ async fn write(sentinels: Vec<String>, acknowledged: Acknowledged) {
     }
 }
 
-/// Queries the sentinels in order, and connects to the first reported master that confirms its role.
+/// A connection to the master that the first sentinel names whose word holds.
 async fn master(sentinels: &[String]) -> std::result::Result<MultiplexedConnection, String> {
     let mut last = "there is no sentinel".to_owned();
     for sentinel in sentinels {
         match named_by(sentinel).await {
             Ok(Some(connection)) => return Ok(connection),
-            Ok(None) => last = format!("{sentinel} did not report a valid master"),
+            Ok(None) => last = format!("{sentinel} names nobody who says that it is the master"),
             Err(error) => last = format!("{sentinel}: {error}"),
         }
     }

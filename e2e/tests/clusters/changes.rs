@@ -1,4 +1,4 @@
-//! Spec changes under load, and invalid specs, on local clusters.
+//! Local clusters whose spec changes under load, or is bad.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Runs unmodified, non-cluster-aware frameworks through failovers and switchovers of a local single-shard
-//! cluster.
+//! Frameworks that know no cluster, unchanged, on a local cluster of one shard whose master is killed, or switches over.
 
 use kv_e2e::clients::{self, Program};
 use kv_e2e::cluster::local::Local;
@@ -11,10 +10,10 @@ use serde_json::json;
 
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 
-/// Number of operations that each program completes before and after the master changes.
+/// What each has done before a master goes, and again after that.
 const ROUNDS: usize = 20;
 
-/// Runs the programs through the proxy. Long runs also use Sentinel and the master Service.
+/// Runs the programs through the proxy; in a long run also by Sentinel, and through the Service of the master.
 async fn outlive_their_master(programs: &[Program]) -> Result<()> {
     let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
     let local = Local::up(&patient_manifest("shop", SIZE.shards, SIZE.nodes - 1, &quorum)).await?;

@@ -1,4 +1,4 @@
-//! Smoke tests that keep the comparison benchmarks working, using a tiny workload and Debian's Redis.
+//! The measurements beside a peer run, with little to do, on what Debian has: so they are there when they are needed.
 
 use std::time::Duration;
 
@@ -17,8 +17,7 @@ const SCALE: Scale = Scale {
     idle: 50,
 };
 
-/// Runs the benchmark rows that match `rows`. Those whose name contains `more_than_nothing` must be positive
-/// for both servers.
+/// Runs the rows called so; the ones that must be more than nothing on either side, by what their names begin with.
 fn runs(rows: &str, count: usize, more_than_nothing: &str) {
     let bench = Bench::against("redis-server".into(), SCALE).unwrap();
     let measured = bench.run(rows, 1).unwrap();

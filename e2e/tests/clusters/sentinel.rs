@@ -1,4 +1,4 @@
-//! Unmodified Redis Sentinel clients follow the failovers of a local single-shard cluster.
+//! Clients of Redis Sentinel, unchanged, on a local cluster of one shard whose masters are taken away.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use serde_json::json;
 
 const SIZE: Size = Size { shards: 1, nodes: 3 };
 
-/// The writer programs. Each writes keys named `LANGUAGE:NUMBER`.
+/// What writes, each to the keys `LANGUAGE:NUMBER`.
 const WRITERS: [Program; 3] =
     [Program("python", "follow"), Program("go", "follow"), Program("node", "follow")];
 
 /// Writes of each client between two faults.
 const WRITES: usize = 100;
 
-/// A fault to inject into the master.
+/// What is done to a master.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// The master dies and its connections close.
+    /// Its connections end with it.
     Kill,
-    /// Connections stay open but unresponsive. When the node resumes, it is no longer the master.
+    /// Its connections stay, and nobody answers on them; then one that is no master.
     Freeze,
-    /// The master switches over and exits.
+    /// It switches over and ends.
     Terminate,
-    /// The master switches over but keeps running, so its connections stay open.
+    /// It switches over and stays: connections to it are as good as before.
     FillDisk,
 }
 
@@ -37,8 +37,7 @@ async fn writers(local: &Local) -> Result<Vec<Client>> {
     clients::start(&WRITERS, &sentinels.join(","), "shop").await
 }
 
-/// Fails the master, waits until every client writes again, and clears the fault. Returns each client's
-/// outage duration.
+/// Takes the master away, waits until every client writes again, and puts all right. Returns for how long each was held up.
 async fn lose_master(local: &Local, writers: &[Client], fault: Fault) -> Result<Vec<f64>> {
     let before = settled(local, SIZE).await?;
     let (old, epoch) = (before.master(0).unwrap().to_owned(), before.epoch(0));

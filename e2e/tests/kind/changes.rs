@@ -1,4 +1,4 @@
-//! Spec changes, invalid specs and deletion of a KvCluster on Kubernetes.
+//! A KvCluster on Kubernetes whose spec changes, is bad, or is deleted.
 
 use std::time::Duration;
 
@@ -64,8 +64,7 @@ async fn replicas_and_topology_change_without_a_refused_write() -> Result<()> {
     Ok(())
 }
 
-/// Asserts that the API server rejects an invalid spec or a condition reports it, with all of `words` in the
-/// message.
+/// A spec is refused by the API server, or shown in a condition; either names what is wrong with what.
 async fn refused_or_shown(kind: &mut Kind, manifest: &Value, words: &[&str]) -> Result<()> {
     let named = |text: &str| words.iter().all(|word| text.contains(word));
     if let Err(refusal) = kind.apply(manifest).await {
@@ -143,7 +142,7 @@ async fn volumes_that_are_to_be_retained_are() -> Result<()> {
     let [first, second] = [0, 1].map(|node| format!("PersistentVolumeClaim/data-{NAME}-0-{node}"));
     only(&kind, &[first, second, format!("Secret/{NAME}-recovery")]).await?;
 
-    // A new cluster with the same name reuses the retained objects.
+    // One of the same name takes them up again.
     kind.apply(&patient_manifest(NAME, 1, 1, &retain)).await?;
     scenario::settled(&kind, size).await?;
     eventually("the data are there again", SETTLE_WITHIN, async || {

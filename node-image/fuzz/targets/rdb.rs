@@ -5,9 +5,9 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Fixed allowance: twice the memory that the databases allocate when they get their first key.
+/// What the databases take whose first key is in the file, twice over.
 const AT_FIRST: usize = 64 << 20;
-/// Maximum memory per input byte. Compressed zeros are the worst case.
+/// The most that a byte of the file may come to. The worst are compressed zeros.
 const PER_BYTE: usize = 1024;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

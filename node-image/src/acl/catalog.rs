@@ -1,4 +1,4 @@
-//! Assigns each command an id, so that a selector can store one permission flag per command.
+//! Numbers the commands, so that a selector can keep for each whether it is allowed.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -34,20 +34,20 @@ pub const CATEGORIES: [&str; 22] = [
     "bloom",
 ];
 
-/// ACL metadata for a command or subcommand.
+/// The facts about a command or subcommand.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// Index in the catalog.
+    /// Its place in the catalog.
     pub id: usize,
-    /// The command table entry.
+    /// Its row in the table of commands.
     pub spec: &'static CommandSpec,
-    /// For a subcommand, the index of its parent command.
+    /// The place of the command that it is a subcommand of.
     pub parent: Option<usize>,
-    /// The command's ACL categories.
+    /// The categories that it is in.
     pub categories: Categories,
-    /// The details from the command table entry.
+    /// The details of its row.
     pub details: &'static Details,
-    /// Whether the command operates on the selected database.
+    /// Whether it works on the selected database.
     pub uses_database: bool,
 }
 
@@ -83,18 +83,18 @@ pub(super) static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
 });
 
 impl Catalog {
-    /// All commands, ordered by id.
+    /// Every command, in the order of the ids.
     pub fn all(&self) -> &[Facts] {
         &self.all
     }
 
-    /// Looks up a command by its full lowercase name.
+    /// The command with this full name, in lower case.
     pub fn named(&self, name: &str) -> Option<&Facts> {
         self.all.get(*self.by_name.get(name)?)
     }
 }
 
-/// Returns the names of the data port commands in a category, or `None` if the category does not exist.
+/// The names of the commands of the data port in a category. `None` if there is no such category.
 #[must_use]
 pub fn commands_of(category: &str) -> Option<Vec<&'static str>> {
     let category = Categories::named(category)?;

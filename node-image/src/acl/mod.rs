@@ -1,9 +1,8 @@
-//! ACL users and their permissions, as defined by `aclfile`, the `user` and `requirepass` directives, and
+//! The users who may log in, and what they may do: those of `aclfile`, of the directive `user`, of `requirepass`, and of
 //! `ACL SETUSER`.
 //!
-//! Rule syntax and errors match Valkey. In identifiers, a *right* is a permission and a *refusal* is a denied
-//! request. This module is pure except for `stored.rs`, which reads and writes the `aclfile`. The server
-//! enforces the decisions in `server/gate/rights.rs`.
+//! Rules, their names and their errors are those of Valkey. Everything here is pure but for `stored.rs`, which reads and
+//! writes the `aclfile`. The server applies the decisions (`server/gate/rights.rs`).
 
 mod catalog;
 mod commands;
@@ -28,15 +27,15 @@ pub(crate) use stored::gives_channels;
 pub use user::User;
 pub use users::{UserError, Users};
 
-/// An error in loading or saving the ACL configuration.
+/// Why the node cannot use its configuration of users.
 #[derive(Debug, thiserror::Error)]
 pub enum AclError {
     /// The file cannot be read.
-    #[error("cannot read the users from {} (aclfile): {error}", path.display())]
+    #[error("cannot read the users of {} (aclfile): {error}", path.display())]
     Unreadable {
-        /// The file path.
+        /// The file.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The error of the system.
         error: std::io::Error,
     },
     /// A line of the file is not valid.
@@ -44,35 +43,34 @@ pub enum AclError {
     Line {
         /// Name of the file.
         file: String,
-        /// The 1-based line number.
+        /// Number of the line, from 1.
         line: usize,
         /// The error.
         problem: LineError,
     },
-    /// A `user` directive is invalid.
-    #[error("invalid user directive: {0}")]
+    /// A directive `user` is not valid.
+    #[error("the directive user: {0}")]
     Directive(LineError),
     /// Users are defined in two places.
     #[error(
-        "users are defined both in the aclfile and by user directives, which is ambiguous: define them \
-         all in one place"
+        "there are users both in the file of aclfile and in the configuration (user): put them all in one place, or it is not \
+         clear who is let in"
     )]
     TwoPlaces,
     /// `ACL LOAD` and `ACL SAVE` need a file.
     #[error(
-        "This instance is not configured to use an ACL file: set aclfile, or persist the users with \
-         CONFIG REWRITE"
+        "This instance is not configured to use an ACL file: set aclfile, or keep the users by CONFIG REWRITE"
     )]
     NoFile,
     /// The file cannot be written.
     #[error("cannot write the users to {} (aclfile): {error}", path.display())]
     Unwritable {
-        /// The file path.
+        /// The file.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The error of the system.
         error: std::io::Error,
     },
-    /// A user's rules are not UTF-8, so they cannot be written to a configuration file.
+    /// A configuration file holds only text.
     #[error("the rules of the user '{0}' are not UTF-8: change them, or keep the users in an aclfile")]
     Binary(String),
 }
@@ -81,9 +79,9 @@ pub enum AclError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
     /// The line does not begin with `user` and a name.
-    #[error("expected 'user NAME RULES...'")]
+    #[error("a line is 'user NAME RULES...'")]
     NoUser,
-    /// The user is already defined.
+    /// The user was defined before.
     #[error("Duplicate user '{0}' found: put all of its rules on one line")]
     Twice(String),
     /// The name or a rule is not valid.
@@ -91,11 +89,11 @@ pub enum LineError {
     User(#[from] UserError),
 }
 
-/// Checks the syntax of a `user` directive: a name followed by rules. Command names are not validated until
-/// the node starts.
+/// Checks the form of a definition of the directive `user`: a name, then rules. Whether its commands exist is found out
+/// when the node starts.
 ///
 /// # Errors
-/// Fails if a rule is invalid.
+/// If a rule is not valid.
 pub fn check(line: &[String]) -> Result<(), LineError> {
     let words: Vec<_> = line.iter().map(String::as_bytes).collect();
     let (_, rules) = words.split_first().ok_or(LineError::NoUser)?;

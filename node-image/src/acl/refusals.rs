@@ -1,20 +1,20 @@
-//! The log of denied requests behind `ACL LOG`, and the denial counters.
+//! The log of refusals, which `ACL LOG` shows, and their number.
 
 use std::collections::VecDeque;
 
 use super::Reason;
 
-/// A denial that repeats within this interval is merged into the existing entry.
+/// A refusal that is repeated within this time is not a new entry.
 const SAME_WITHIN_MS: u64 = 60_000;
-/// Number of recent entries that are searched for a duplicate.
+/// How many entries are compared with a new refusal.
 const COMPARED: usize = 10;
-/// Maximum stored length of an object name or username, since both are client-controlled.
+/// The longest name of an object or of a user that is kept. Clients choose these names.
 const MOST_BYTES: usize = 4096;
 
-/// The context in which a request was denied.
+/// Where a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Context {
-    /// Outside a transaction or script.
+    /// When it arrived.
     TopLevel,
     /// In a transaction.
     Transaction,
@@ -34,12 +34,12 @@ impl Context {
     }
 }
 
-/// A denied request.
+/// What was refused, and to whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The reason for the denial.
+    /// What the user lacked.
     pub reason: Reason,
-    /// The context of the request.
+    /// Where.
     pub context: Context,
     /// The command, the key, the channel or the database.
     pub object: Vec<u8>,
@@ -48,7 +48,7 @@ pub struct Refused {
 }
 
 impl Refused {
-    /// Creates a denial, truncating overlong names.
+    /// A refusal with the beginnings of these names.
     #[must_use]
     pub fn new(reason: Reason, context: Context, object: &[u8], user: &[u8]) -> Self {
         let kept = |name: &[u8]| name.get(..MOST_BYTES).unwrap_or(name).to_vec();
@@ -56,24 +56,24 @@ impl Refused {
     }
 }
 
-/// A log entry, which aggregates identical denials.
+/// An entry of the log: a refusal, which may have been repeated.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// The denied request.
+    /// What was refused.
     pub refused: Refused,
-    /// Number of occurrences.
+    /// How often.
     pub count: u64,
-    /// Monotonically increasing entry id.
+    /// The number of the entry. It grows with each one.
     pub id: u64,
-    /// Time of the first occurrence, in Unix milliseconds.
+    /// When it was refused first, in Unix milliseconds.
     pub first_ms: u64,
-    /// Time of the latest occurrence.
+    /// When it was refused last.
     pub last_ms: u64,
-    /// Description of the client that was denied most recently.
+    /// The description of the client to which it was refused last.
     pub client: String,
 }
 
-/// The ACL log, newest entry first, and the denial counters for `INFO`.
+/// The log, with the latest refusals first, and the counters of `INFO`.
 #[derive(Debug, Default)]
 pub struct Refusals {
     /// The entries.
@@ -83,8 +83,7 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Records a denial, merging it into a recent identical entry if there is one. Keeps up to `most`
-    /// entries.
+    /// Adds a refusal, or counts it with the same one from shortly before. The log keeps `most` entries.
     pub fn note(&mut self, refused: Refused, client: String, now_ms: u64, most: usize) {
         if let Some(count) = self.counts.get_mut(refused.reason as usize) {
             *count += 1;
@@ -106,12 +105,12 @@ impl Refusals {
         self.entries.truncate(most);
     }
 
-    /// Resets the counters but keeps the entries.
+    /// Sets the counters to zero. The entries stay.
     pub fn reset_counts(&mut self) {
         self.counts.fill(0);
     }
 
-    /// Number of denials with this reason.
+    /// How often something was refused for this reason.
     #[must_use]
     pub fn count(&self, reason: Reason) -> u64 {
         self.counts.get(reason as usize).copied().unwrap_or_default()

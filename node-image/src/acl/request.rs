@@ -1,4 +1,4 @@
-//! The permissions that a request requires, and the reasons for denying it.
+//! What a request needs, and why it is refused.
 
 use std::ops::Range;
 
@@ -8,39 +8,38 @@ use super::catalog::{CATALOG, Facts};
 use super::rule::Access;
 use crate::command::{Args, CommandSpec, KeySpec};
 
-/// A request to authorize.
+/// A request to decide on.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The command, or the subcommand.
     pub spec: &'a CommandSpec,
-    /// The arguments, including the command name.
+    /// Its arguments, beginning with the name.
     pub args: Args<'a>,
     /// The selected database.
     pub db: usize,
-    /// Number of databases on the node.
+    /// The number of databases of the node.
     pub databases: usize,
 }
 
-/// The reason for a denial. If several selectors deny a request, the one that sorts last is the most
-/// informative.
+/// What a user lacks for a request. If several selectors refuse it, the greatest denial tells most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// No permission for a database.
+    /// A database.
     Database,
-    /// No permission for the command.
+    /// The command.
     Command,
-    /// No permission for a key.
+    /// A key.
     Key,
-    /// Authentication failed.
+    /// The right password.
     Login,
-    /// No permission for a channel.
+    /// A channel.
     Channel,
-    /// No user matches the name in the client certificate.
+    /// A user with the name in its certificate.
     Certificate,
 }
 
 impl Reason {
-    /// All reasons, in declaration order.
+    /// All reasons, in their order.
     pub const ALL: [Self; 6] =
         [Self::Database, Self::Command, Self::Key, Self::Login, Self::Channel, Self::Certificate];
 
@@ -58,23 +57,23 @@ impl Reason {
     }
 }
 
-/// Why a request was denied.
+/// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    /// The kind of permission that is missing.
+    /// What the user lacks.
     pub reason: Reason,
-    /// Index of the denied argument, or 0 for the command itself.
+    /// The index of the argument that is refused; 0 for the command itself.
     pub at: usize,
 }
 
 impl Denial {
-    /// The denied object: a command name, key, channel or database number.
+    /// What is refused: a name of a command, of a key or of a channel, or the number of a database.
     #[must_use]
     pub fn object<'a>(&self, request: &Request<'a>) -> &'a [u8] {
         if self.at == 0 { request.spec.full_name.as_bytes() } else { request.args.at(self.at) }
     }
 
-    /// The error message for the client, without the error code.
+    /// The error for the client, without its code.
     #[must_use]
     pub fn text(&self, user: &str, request: &Request<'_>) -> String {
         match self.reason {
@@ -85,8 +84,7 @@ impl Denial {
         }
     }
 
-    /// The error message, without the code, for a command that was allowed when queued but is denied at
-    /// `EXEC`.
+    /// The error, without its code, for a command that was allowed when it was queued.
     #[must_use]
     pub fn text_at_exec(&self) -> String {
         let what = match self.reason {
@@ -101,7 +99,7 @@ impl Denial {
         )
     }
 
-    /// The reply to `ACL DRYRUN`, which names the denied object.
+    /// The reply to `ACL DRYRUN`, which names what is refused.
     #[must_use]
     pub fn details(&self, user: &str, request: &Request<'_>) -> String {
         let object = String::from_utf8_lossy(self.object(request));
@@ -115,28 +113,27 @@ impl Denial {
     }
 }
 
-/// The permissions that a request requires.
+/// What a request needs.
 #[derive(Debug)]
 pub(super) struct Needs {
     /// The command. `None` if users can never be allowed to run it.
     pub facts: Option<&'static Facts>,
-    /// Indices of the arguments that name channels to publish or subscribe to.
+    /// The arguments that are channels to publish or to subscribe to.
     pub channels: Range<usize>,
     /// The channels are patterns.
     pub by_pattern: bool,
-    /// The databases named in the request, as (argument index, database number) pairs.
+    /// The arguments that are numbers of databases, and the numbers.
     pub databases: Vec<(usize, usize)>,
-    /// Whether the command operates on the selected database.
+    /// Whether it works on the selected database.
     pub selected_database: bool,
-    /// Whether the command operates on all databases.
+    /// Whether it works on all databases.
     pub all_databases: bool,
 }
 
 impl Needs {
     pub fn of(request: &Request<'_>) -> Self {
         let &Request { spec, args, .. } = request;
-        // Unmanaged nodes talk to each other through subcommands that are not in the command table. These
-        // require the same permission as CLUSTER MEET.
+        // Nodes without an operator talk by subcommands that are not described. Those are for whoever may join nodes.
         let facts = CATALOG.named(if spec.full_name == "cluster" { "cluster|meet" } else { spec.full_name });
         let scope = facts.map_or(Scope::Keys, |facts| facts.details.scope);
         Self {
@@ -157,7 +154,7 @@ impl Needs {
         }
     }
 
-    /// Returns the index of each key argument with the access that it requires.
+    /// The arguments that are keys, and the rights that each needs.
     pub fn keys(&self, request: &Request<'_>) -> impl Iterator<Item = (usize, Access)> {
         let &Request { spec, args, .. } = request;
         let places = match spec.keys {
@@ -177,15 +174,15 @@ impl Needs {
     }
 }
 
-/// Parses the database numbers at these argument indices. Returns an empty list if any database does not
-/// exist, because the command itself reports that error.
+/// The databases that a request names at these places. There are none if it names one that does not exist; the command
+/// itself reports the error.
 fn databases(request: &Request<'_>, places: Vec<usize>) -> Vec<(usize, usize)> {
     let &Request { args, databases, .. } = request;
     let number = |at: usize| usize::try_from(args.integer(at).ok()?).ok().filter(|db| *db < databases);
     places.into_iter().map(|at| Some((at, number(at)?))).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Returns the option, if any, that makes the request look up keys by pattern.
+/// The option by which a request reads keys that it does not name.
 pub(super) fn looks_up(request: &Request<'_>) -> Option<&'static str> {
     let Scope::KeyPatterns(find) = CATALOG.named(request.spec.full_name)?.details.scope else { return None };
     find(request.args)

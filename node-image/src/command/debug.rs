@@ -1,4 +1,4 @@
-//! DEBUG, for testing failover and replication.
+//! DEBUG, for tests of failovers and of copies.
 
 mod protocol;
 
@@ -16,7 +16,7 @@ kv_data::commands! { ServerHandler, Server;
         complexity: "Depends on the subcommand.";
 }
 
-/// Maximum sleep or restart delay, in seconds.
+/// The longest time for which the node may stop, in seconds.
 const MOST_SECONDS: f64 = 86_400.0;
 
 fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -36,14 +36,13 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match name.as_slice() {
         b"sleep" if args.len() == 3 => {
             let seconds = args.float(2)?.clamp(0.0, MOST_SECONDS);
-            std::thread::sleep(Duration::from_secs_f64(seconds)); // blocking the data thread is the whole point
+            std::thread::sleep(Duration::from_secs_f64(seconds)); // that nobody is served meanwhile is what it is for
         }
         b"reload" => reload(server, args)?,
         b"restart" if args.len() <= 3 => {
             let delay = if args.len() == 3 { u64::try_from(args.integer(2)?).unwrap_or(0) } else { 0 };
             let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MOST_SECONDS));
-            // Persist the current directives, so that the restarted node finds the saved data and keeps the
-            // current password.
+            // The data are saved where the present directives say, and the password is the present one.
             if server.config.file.is_some() || server.routing.is_managed() {
                 super::admin::config::rewrite(server)?;
             }
@@ -101,11 +100,10 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The overhead of a DUMP payload in bytes: type, format version and checksum.
+/// How many bytes DUMP adds to a value: its type, the version of the format, and a checksum.
 const AROUND: usize = 1 + 2 + 8;
 
-/// Describes a key's value, even if the key has expired but is still stored. The length is the serialized
-/// length in an RDB snapshot.
+/// Describes the value of a key, also of one that has expired and is still stored. The length is the one in a snapshot.
 fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, CommandError> {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
     let entry = server.keyspace.peek(At { now: 0, ..at }, name).ok_or(CommandError::NoSuchKey)?;
@@ -137,7 +135,7 @@ fn reload(server: &mut Server, args: Args<'_>) -> CommandResult {
     loaded.map_err(|error| CommandError::text(format!("ERR Error trying to load the RDB dump: {error}")))
 }
 
-/// `POPULATE count [prefix] [size]`: creates string keys. Existing keys are left unchanged.
+/// `POPULATE count [prefix] [size]`: creates strings. Existing keys stay as they are.
 fn populate(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if (!server.may_originate() || server.is_standby()) && !server.is_writable_replica() {
         return Err(CommandError::text("READONLY You can't write against a read only replica."));

@@ -1,4 +1,5 @@
-//! Keyspace notifications (`notify-keyspace-events`): the event names and the flag letters that enable them.
+//! The events that clients get when keys change (`notify-keyspace-events`): their names, and the letters that enable
+//! them.
 //!
 //! Source: <https://redis.io/docs/latest/develop/pubsub/keyspace-notifications/>
 
@@ -10,7 +11,7 @@ pub use guessed::{first_told, of_removed, of_stream, of_written, read_keys};
 use kv_data::command::Event as Recorded;
 
 bitflags! {
-    /// The `notify-keyspace-events` flags.
+    /// The letters of `notify-keyspace-events`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Events: u16 {
         /// `K`: the name of the event is published to `__keyspace@DB__:KEY`.
@@ -70,7 +71,7 @@ impl Events {
 /// An event: the letter that enables it, and its name.
 pub type Event = (Events, &'static str);
 
-/// Converts an event recorded by a handler to its flag and name.
+/// The letter and the name of an event that a handler has recorded.
 pub(crate) fn of(event: Recorded) -> Event {
     match event {
         Recorded::Generic(name) => (Events::GENERIC, name),

@@ -1,16 +1,16 @@
-//! The types that make up the command table.
+//! The form of the command table.
 
 use super::DataHandler;
 
-/// The function that implements a command.
+/// What runs a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// The handler of a data command.
+    /// A function that runs a command on data.
     Data(DataHandler),
-    /// For a server command, the index of its handler in `registry::handlers`. Most modules read the table,
-    /// so storing the functions in it would make those modules depend on every handler.
+    /// For a command on the server: the place of its function in `registry::handlers`. Most of the node reads the table, and
+    /// would depend on all these functions if they were in it.
     Server(usize),
 }
 
-/// A command table entry.
+/// A row of the command table.
 pub type CommandSpec = kv_data::command::CommandSpec<Handler>;

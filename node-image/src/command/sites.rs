@@ -1,5 +1,4 @@
-//! Commands for cross-site replicators: `SITESYNC` serves the remote site's replicator, and `KV SITE` serves
-//! the local one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
+//! `SITESYNC` for the link of the other site, and `KV SITE` for that of this one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
 
 use std::cell::RefCell;
 
@@ -13,22 +12,21 @@ use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::dump::dump_libraries;
 use crate::server::{ClientKey, Server, ServerHandler};
 
-/// The zstd compression level. Kept low because compression runs on the data thread.
+/// The level of zstd. It runs on the data thread.
 const LEVEL: i32 = 1;
 
-/// The compression level for an active-active site's stream, which is compressed once per peer. This level is
-/// twice as fast.
+/// The level for the stream of an active-active site, which is compressed once for each peer. It takes half the time.
 const UPDATES_LEVEL: i32 = -4;
 
 kv_data::commands! { ServerHandler, Server;
     "sitesync" -2 [ADMIN STALE NO_MULTI PLAIN] => sitesync, keys: None, acl: [], proxy: Refuse(OneNode),
-        summary: "An internal command that another site uses to replicate from this one.", usage: "", since: "7.2.0",
+        summary: "An internal command by which the other site reads this one.", usage: "", since: "7.2.0",
         complexity: "O(N) for N bytes, at most 256 kB at a time.";
 }
 
 fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
     thread_local! {
-        /// Reused because a new compressor per reply would have to allocate its tables from the kernel.
+        /// A new one for each answer would have to get its tables from the kernel.
         static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
     }
     COMPRESSOR
@@ -36,7 +34,7 @@ fn compressed(bytes: &[u8], level: i32) -> Result<Vec<u8>, CommandError> {
         .map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
-/// Replies with a JSON message and a compressed payload.
+/// Replies with a message and with compressed bytes.
 fn reply_with_bytes(
     server: &mut Server,
     key: ClientKey,
@@ -52,7 +50,7 @@ fn reply_with_bytes(
     Ok(())
 }
 
-/// Fails if the subcommand is not valid in the current `spec.sites` mode.
+/// Fails if a subcommand is for the other mode of `spec.sites`.
 fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
@@ -67,7 +65,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     }
 }
 
-/// Checks that the cluster UID and shard arguments starting at `index` match this node.
+/// Checks that the UID and the shard from this argument on are those of this node.
 fn check_target(server: &Server, args: Args<'_>, index: usize) -> CommandResult {
     let uid = ClusterUid(args.text(index)?.to_owned());
     Ok(server.routing.check_target(&uid, shard_index(args, index + 1)?)?)
@@ -138,7 +136,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     Ok(())
 }
 
-/// Runs the `KV SITE` subcommands that return no data.
+/// The subcommands of `KV SITE` that have no answer.
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
         (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,

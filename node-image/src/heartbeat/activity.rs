@@ -1,7 +1,7 @@
-//! Exposes the data thread's activity to the threads that answer heartbeats on its behalf.
+//! What the data thread is doing, for the threads that answer in its place.
 //!
-//! The kernel's thread state distinguishes a busy thread from a hung one: a busy thread is running or waiting
-//! for a CPU, whereas a thread blocked on disk I/O or a lock is sleeping.
+//! A thread that is busy differs from one that hangs by its state in the kernel: it runs, or waits for a processor. One that
+//! waits for a disk or a lock sleeps.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -13,54 +13,54 @@ use std::time::{Duration, Instant};
 
 use kv_core::heartbeat::Busy;
 
-/// A tick that lasts at least this long counts as busy.
+/// From this length on, a tick counts as busy.
 const LONG_TICK: Duration = Duration::from_millis(100);
 
-/// Number of times the thread state is sampled before the thread counts as sleeping, and the interval between
-/// samples. Even a CPU-bound thread sleeps briefly, for example on a page fault.
+/// How often the state of the thread is read before it counts as sleeping, and the pause in between. A thread that computes
+/// sleeps for moments, too, as for a page of memory.
 const LOOKS: usize = 5;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(1);
 
-/// Stored instead of the tick's start time while the thread is waiting for events.
+/// In the place of the beginning of a tick: the thread waits for events.
 const IDLE: u64 = u64::MAX;
 
-/// A potentially long-running command.
+/// A command that may take long.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Running {
     pub name: &'static str,
-    /// The client's ID and address, or `None` for the replication stream.
+    /// The id and the address of its client; `None` for the replication stream.
     pub client: Option<(u64, SocketAddr)>,
 }
 
-/// State of the data thread.
+/// How the data thread is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Waiting for events, or has just started a tick.
+    /// It waits for events, or has just begun a tick.
     Responsive,
-    /// Running a long tick.
+    /// It has been computing for a while.
     Busy(Busy),
-    /// Running a tick that has exceeded `kv-busy-after`.
+    /// It has been computing for longer than `kv-busy-after`.
     Overdue(Busy),
-    /// Sleeping in the middle of a tick.
+    /// It sleeps in the middle of a tick.
     Blocked,
 }
 
 impl State {
-    /// Whether the node should be reported as alive.
+    /// Whether others may count on the node.
     pub fn is_alive(&self) -> bool {
         matches!(self, Self::Responsive | Self::Busy(_))
     }
 }
 
-/// The data thread's current activity. Written only by the data thread.
+/// What the data thread is doing. Only that thread changes it.
 #[derive(Debug)]
 pub(crate) struct Activity {
     started: Instant,
-    /// Start time of the current tick in milliseconds since `started`, or [`IDLE`].
+    /// When the present tick began, in milliseconds after `started`, or [`IDLE`].
     tick: AtomicU64,
     busy_after_ms: AtomicU64,
     running: Mutex<Option<Running>>,
-    /// The thread's `stat` file in procfs. If it is unavailable, long ticks never count as busy.
+    /// The kernel's record of the thread. Without it, no long tick counts as busy.
     stat: OnceLock<File>,
 }
 
@@ -77,13 +77,12 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Registers the calling thread as the thread to monitor.
+    /// Makes the calling thread the one that is watched.
     pub fn watch_this_thread(&self) {
         match File::open("/proc/thread-self/stat") {
             Ok(file) => drop(self.stat.set(file)),
             Err(error) => crate::warning!(
-                "Cannot read /proc/thread-self/stat ({error}): this node will appear unresponsive during \
-                 long commands"
+                "Cannot read /proc/thread-self/stat ({error}): during a long command this node counts as silent"
             ),
         }
     }
@@ -108,18 +107,18 @@ impl Activity {
         self.tick.store(IDLE, Relaxed);
     }
 
-    /// Records the running command and returns the previous one.
+    /// Sets the command that runs, and returns the one before.
     pub fn set_running(&self, running: Option<Running>) -> Option<Running> {
         std::mem::replace(&mut self.running.lock().unwrap_or_else(PoisonError::into_inner), running)
     }
 
-    /// Time elapsed in the current tick, or `None` between ticks.
+    /// For how long the present tick has lasted; `None` between ticks.
     pub fn tick_length(&self) -> Option<Duration> {
         let began = Some(self.tick.load(Relaxed)).filter(|began| *began != IDLE)?;
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(began)))
     }
 
-    /// Samples the state of the data thread. Takes a few milliseconds if that thread is blocked.
+    /// How the data thread is. If it is blocked, the call takes a few milliseconds.
     pub fn state(&self) -> State {
         for _ in 0..LOOKS {
             let Some(length) = self.tick_length() else { return State::Responsive };
@@ -136,7 +135,7 @@ impl Activity {
     }
 
     fn computes(&self) -> bool {
-        // The line starts with `pid (name) state`, and only the name can contain parentheses.
+        // The line begins `pid (name) state`, and only the name can have brackets.
         let mut line = [0; 64];
         let is_read = self.stat.get().is_some_and(|file| file.read_at(&mut line, 0).is_ok());
         is_read && line.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.starts_with(b" R"))

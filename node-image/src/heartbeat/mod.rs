@@ -1,10 +1,8 @@
-//! Sends and answers heartbeats ([`kv_core::heartbeat`]) off the data thread, so that a long command does not
-//! cause a lease to expire. Heartbeats also provide a second connection to each peer, so a lost packet stalls
-//! only one of the two.
+//! Sends and answers heartbeats ([`kv_core::heartbeat`]) without the data thread, so that a long command costs no lease. They
+//! also are a second connection to each node: one lost packet holds up only one of the two.
 //!
-//! Architecture invariant: a lease is granted and recorded under a single lock. The data thread takes that
-//! lock to stop all grants before it decides whether to make a promise. It therefore sees every granted
-//! lease, and no lease is granted after the promise.
+//! Architecture invariant: a lease is granted and recorded under one lock. The data thread takes that lock to stop all grants
+//! before it decides on a promise. So it sees every lease that was granted, and none is granted after the promise.
 
 mod activity;
 mod answer;
@@ -20,29 +18,28 @@ pub(crate) use activity::{Activity, Running, State};
 
 use crate::peers::{Target, clock_ms};
 
-/// This node's shard membership, as last published by the data thread.
+/// This node's place in its shard, as the data thread last told it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Membership {
     pub id: NodeId,
-    /// The epoch and master in this node's shard configuration.
+    /// The epoch and the master of its config.
     pub config: Option<(Epoch, NodeId)>,
-    /// Whether this node's promises allow it to grant that master a lease.
+    /// Whether its promises let it grant that master a lease.
     pub grants: bool,
-    /// Whether a game day has partitioned this node from the network.
+    /// Whether a game day has cut it off.
     pub is_cut_off: bool,
 }
 
-/// What is known about a peer from its heartbeat replies. Timestamps are the [`clock_ms`] values at which the
-/// requests were sent.
+/// What the heartbeats of another node have shown. Times are those of [`clock_ms`] at which it was asked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Heard {
-    /// When the peer was last seen alive.
+    /// When it was last alive.
     pub alive: u64,
-    /// When the peer was last seen busy.
+    /// When it was last busy.
     pub busy: Option<u64>,
-    /// Epoch and time of the last lease that the peer granted to this node.
+    /// Under which epoch it last granted this node a lease, and when.
     pub granted: Option<(Epoch, u64)>,
-    /// The epoch and master in the peer's shard configuration.
+    /// The epoch and the master of its config.
     config: Option<(Epoch, NodeId)>,
 }
 
@@ -52,14 +49,14 @@ struct Known {
     /// When this node last granted a lease.
     granted: u64,
     targets: BTreeMap<NodeId, Target>,
-    /// Peers that have a running sender thread.
+    /// The nodes for which a thread asks.
     asked: BTreeSet<NodeId>,
     heard: BTreeMap<NodeId, Heard>,
-    /// Number of inbound connections being served.
+    /// The number of connections that are answered.
     answered: usize,
 }
 
-/// State shared between the data thread and the heartbeat threads.
+/// What the data thread shares with the threads for heartbeats.
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     pub activity: Activity,
@@ -77,12 +74,12 @@ impl Heartbeats {
         self.known().membership = membership;
     }
 
-    /// Stops granting leases until the next [`Heartbeats::set_membership`].
+    /// Grants no lease until the next [`Heartbeats::set_membership`].
     pub fn stop_granting(&self) {
         self.known().membership.grants = false;
     }
 
-    /// When this node last granted a lease in a heartbeat reply.
+    /// When this node last granted a lease by a heartbeat.
     pub fn granted_ms(&self) -> u64 {
         self.known().granted
     }
@@ -91,8 +88,7 @@ impl Heartbeats {
         self.known().heard.get(&id).copied().unwrap_or_default()
     }
 
-    /// Whether this node is the master in its own configuration while a peer has a newer configuration with a
-    /// different master.
+    /// Whether this node is the master of its config, and another node has a newer config with another master.
     pub fn is_replaced(&self) -> bool {
         let known = self.known();
         let Membership { id, config: Some((epoch, master)), .. } = known.membership else { return false };
@@ -100,8 +96,7 @@ impl Heartbeats {
         master == id && others.any(|(newer, master)| newer > epoch && master != id)
     }
 
-    /// Builds a heartbeat reply. `from` is the sender's epoch and ID, if it provided them. Returns `None`
-    /// while this node is partitioned.
+    /// The answer to a node that has this epoch, or to somebody else. `None` while this node is cut off.
     fn heartbeat(&self, from: Option<(Epoch, NodeId)>, state: State) -> Option<Heartbeat> {
         let mut known = self.known();
         let Membership { id, config, grants, is_cut_off } = known.membership;
@@ -120,7 +115,7 @@ impl Heartbeats {
         Some(heartbeat)
     }
 
-    /// Records the reply to a heartbeat that was sent in `epoch`.
+    /// Takes in the answer to a heartbeat that was sent under `epoch`.
     fn hear(&self, heartbeat: &Heartbeat, epoch: Epoch, asked_ms: u64) {
         let mut known = self.known();
         if !known.targets.contains_key(&heartbeat.id) {

@@ -1,5 +1,4 @@
-//! Log line formats (`log-format`, `log-timestamp-format`): the Redis format and Valkey's machine-readable
-//! formats.
+//! The form of the log's lines (`log-format`, `log-timestamp-format`): that of Redis, or one for programs, as in Valkey.
 
 use std::time::Duration;
 
@@ -8,51 +7,51 @@ use kv_core::directive::Settings;
 
 use super::Level;
 
-/// The line format.
+/// How a line is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     /// `PID:ROLE DATE LEVEL TEXT`.
     Legacy,
     /// `pid=1 role=primary ...`.
     Logfmt,
-    /// One JSON object per line.
+    /// An object.
     Json,
 }
 
-/// The timestamp format.
+/// How its time is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stamp {
     /// `22 Nov 2026 10:43:28.123`.
     Legacy,
     /// `2026-11-22T10:43:28.123Z`.
     Iso8601,
-    /// Milliseconds since the Unix epoch.
+    /// Milliseconds since 1970.
     Milliseconds,
 }
 
-/// The line and timestamp formats.
+/// The form of the log's lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Form {
     pub format: Format,
     pub stamp: Stamp,
 }
 
-/// The contents of a log line.
+/// What a line tells.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'a> {
-    /// Time since the Unix epoch.
+    /// Since 1970.
     pub time: Duration,
     pub level: Level,
-    /// The node's role letter.
+    /// The letter of the node's role.
     pub role: char,
     pub text: &'a str,
 }
 
 impl Form {
-    /// The Redis format.
+    /// That of Redis.
     pub const LEGACY: Self = Self { format: Format::Legacy, stamp: Stamp::Legacy };
 
-    /// Reads the formats from the directives.
+    /// That which the directives name.
     pub fn new(settings: &Settings) -> Self {
         let format = match settings.text("log-format") {
             "logfmt" => Format::Logfmt,
@@ -67,7 +66,7 @@ impl Form {
         Self { format, stamp }
     }
 
-    /// Formats an entry, including the trailing newline.
+    /// One line, with its end.
     pub fn line(self, entry: Entry<'_>) -> String {
         let (pid, time) = (std::process::id(), self.stamp.text(entry.time));
         let role = if entry.role == 'S' { "replica" } else { "primary" };

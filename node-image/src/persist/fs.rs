@@ -1,4 +1,4 @@
-//! Atomic file writes: a file appears either complete or not at all.
+//! Writes files such that they exist either completely or not at all.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// How many temporary files this process has created.
 static CREATED: AtomicU64 = AtomicU64::new(0);
 
-/// Syncs a directory's entries. Without this, a rename or a new file may not survive a power failure.
+/// Makes the names in a directory durable. Without this, a rename or a new file may not survive a power cut.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns the directory that contains `path`.
+/// The directory of a file.
 pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir.to_path_buf(),
@@ -22,7 +22,8 @@ pub(crate) fn parent_dir(path: &Path) -> PathBuf {
     }
 }
 
-/// A temporary file that [`NewFile::commit`] renames into place. It is removed if dropped before then.
+/// A file with a temporary name. [`NewFile::commit`] gives it its real name. If it is dropped before that, it is
+/// removed.
 #[derive(Debug)]
 pub(crate) struct NewFile {
     file: File,
@@ -55,7 +56,7 @@ impl NewFile {
         Ok(Self { file, temp, target: target.to_path_buf(), committed: false })
     }
 
-    /// Creates an unlinked file in the same directory as `target`. The file disappears when closed.
+    /// Creates a file without a name, in the directory of `target`. It disappears when it is closed.
     pub(crate) fn nameless(target: &Path) -> io::Result<Self> {
         let mut file = Self::create(target)?;
         std::fs::remove_file(&file.temp)?;
@@ -72,20 +73,20 @@ impl NewFile {
         self.file.write_all(bytes)
     }
 
-    /// Makes everything written so far durable.
+    /// Makes the content so far durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
-    /// Renames the file into place without syncing. After a power failure, it may be missing or the old file
-    /// may reappear.
+    /// Gives the file its real name, without syncing. After a power cut it may be missing, or the old file may be
+    /// there.
     pub(crate) fn publish(mut self) -> io::Result<()> {
         std::fs::rename(&self.temp, &self.target)?;
         self.committed = true;
         Ok(())
     }
 
-    /// Syncs the file, renames it into place and syncs the directory.
+    /// Syncs the content, gives the file its real name, and syncs the directory.
     pub(crate) fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
         std::fs::rename(&self.temp, &self.target)?;
@@ -103,8 +104,8 @@ impl Drop for NewFile {
     }
 }
 
-/// Removes temporary files left behind by earlier processes. `mine` receives the target's name and must
-/// accept only targets that this process owns exclusively.
+/// Removes temporary files that earlier processes left. `mine` decides by the name of the target, which must belong to
+/// this process alone.
 pub(crate) fn remove_abandoned(dir: &Path, mine: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -115,12 +116,12 @@ pub(crate) fn remove_abandoned(dir: &Path, mine: impl Fn(&str) -> bool) -> io::R
     Ok(())
 }
 
-/// Whether `path` is an uncommitted [`NewFile`].
+/// Whether this is the path of a file that [`NewFile`] has not completed.
 pub(crate) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| target_of(&name.to_string_lossy()).is_some())
 }
 
-/// Extracts the target's name from a temporary file name. Returns `None` for any other name.
+/// The name of the target of a temporary file. `None` if this is not the name of a temporary file.
 pub(crate) fn target_of(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix("temp-")?.splitn(3, '-');
     parts.next()?.parse::<u64>().ok()?;

@@ -1,5 +1,4 @@
-//! The node's persistent state: its ID and promises. Changes are made durable before any other node or
-//! operator learns of them.
+//! The node's own state: its id and its promises. It is on the disk before any other node or operator is told of it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,47 +18,46 @@ use crate::unmanaged::roster::Roster;
 /// Name of the state file in the node's directory.
 pub const STATE_FILE: &str = "node.json";
 
-/// Name of the file that caches the cluster map, which is only a hint.
+/// Name of the file with the map of the cluster, which is only a hint.
 pub const MAP_FILE: &str = "map.json";
 
 /// Name of the file that the process locks while it uses the directory.
 pub const LOCK_FILE: &str = "lock";
 
-/// Retry delay after a failed write to the state file.
+/// The time after which a failed write of the state is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// State that must survive a restart.
+/// Facts that a node must not forget.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PersistedState {
-    /// The node's random ID, which is stable for the lifetime of the volume.
+    /// The random id of the node. It stays the same as long as the volume exists.
     pub id: NodeId,
     /// The highest epoch that the node has promised or accepted.
     #[serde(default)]
     pub promised: Epoch,
-    /// Whether the promise leaves the master unchanged. If so, the node keeps serving until the new
-    /// configuration arrives.
+    /// Whether that promise keeps the master. The node then continues to serve until the config arrives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renewing: bool,
     /// The last config that the node accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<ShardConfig>,
-    /// The cluster that the node belongs to. `None` until the node is first started as part of a cluster.
+    /// The cluster that the node belongs to. `None` until it was started for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<ClusterUid>,
-    /// The shard that the node belongs to. `None` until the node is first started as part of a shard.
+    /// The shard that the node belongs to. `None` until it was started for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u16>,
-    /// The node's view of the other nodes in an unmanaged cluster.
+    /// In a cluster without an operator, what the node knows of the other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
 }
 
-/// State file field that holds the key groups, present once the cluster has had any. Releases without key
-/// group support reject such a file, since they would look for keys in the wrong slots.
+/// The field of the state file with the key groups, once the cluster has had some. Releases without groups refuse such a file, since
+/// they would look for keys in the wrong slots.
 const GROUPS: &str = "keyGroups";
 
-/// The in-memory state, its backing file and the directory lock.
+/// The state in memory, its file, and the lock on the directory.
 #[derive(Debug)]
 pub struct NodeStateFile {
     path: PathBuf,
@@ -70,7 +68,7 @@ pub struct NodeStateFile {
     groups: Groups,
     /// Why the state cannot be written at the moment.
     error: Option<String>,
-    /// When [`NodeStateFile::tend`] should next retry.
+    /// When [`NodeStateFile::tend`] tries again.
     tend_at: Option<Instant>,
     /// Kept open, because closing a file releases its lock.
     _locks: Vec<File>,
@@ -79,13 +77,13 @@ pub struct NodeStateFile {
 /// Why the state could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// Another process is using the directory.
+    /// Another process uses the directory.
     #[error("another kv-node uses the directory {}: stop it, or give this one a directory of its own (dir)", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
-    /// Another process is writing to the same file.
+    /// Another process writes the same file.
     #[error(
         "another kv-node writes {}: stop it, or give this one a directory (dir) or a name (dbfilename, appenddirname) of its \
          own",
@@ -100,7 +98,7 @@ pub enum StateError {
     Lock {
         /// The lock file.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The error of the system.
         source: io::Error,
     },
     /// The state file could not be read.
@@ -108,13 +106,13 @@ pub enum StateError {
     Read {
         /// The state file.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The error of the system.
         source: io::Error,
     },
     /// The state file is not valid.
     #[error(
-        "{} is corrupt: {source}; restore it from a backup, or empty the whole directory to start as a \
-         new, empty node",
+        "{} is corrupt: {source}; restore it from a backup, or empty the whole directory, and the node starts as a new, \
+         blank one",
         path.display()
     )]
     Corrupt {
@@ -128,21 +126,20 @@ pub enum StateError {
     Write {
         /// The state file.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The error of the system.
         source: io::Error,
     },
-    /// The operating system failed to provide random bytes for a new ID.
-    #[error("cannot generate a random node id: {0}")]
+    /// The system gave no random bytes for a new id.
+    #[error("cannot draw a random node id: {0}")]
     Random(getrandom::Error),
 }
 
 impl NodeStateFile {
-    /// Locks the directory, removes incomplete files and reads the state file. If the file does not exist,
-    /// the node is new and an ID is generated.
+    /// Locks the directory, removes incomplete files, and reads the state file. If there is none, the node is new, and
+    /// gets an id.
     ///
     /// # Errors
-    /// Fails if another process is using the directory, or if the file is invalid or cannot be read or
-    /// written.
+    /// If another process uses the directory, or if the file cannot be read or written, or is not valid.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
         let lock = lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockExclusive)?;
         // Files that cannot be removed now are removed at the next start.
@@ -150,12 +147,12 @@ impl NodeStateFile {
         Self::read(dir, vec![lock])
     }
 
-    /// Like [`NodeStateFile::open`], but for a standalone node, whose only state is its ID. Standalone nodes
-    /// can share a directory as long as each writes to a different `file`.
+    /// Like [`NodeStateFile::open`], for a node without a cluster, whose state is only an id. Several such nodes can
+    /// share a directory, if each writes another `file`.
     ///
     /// # Errors
-    /// Fails if another process has locked that file or the whole directory, or if the state is invalid or
-    /// cannot be read or written.
+    /// If another process writes that file or uses the whole directory, or if the state cannot be read or written, or
+    /// is not valid.
     pub fn open_shared(dir: &Path, file: &str) -> Result<Self, StateError> {
         let locks = hold_shared(dir, file)?;
         let _ = fs::remove_abandoned(dir, |name| name == file);
@@ -192,7 +189,7 @@ impl NodeStateFile {
         self.error.as_deref()
     }
 
-    /// Called periodically to retry a failed write.
+    /// Periodic work: tries a failed write again.
     pub fn tend(&mut self, now: Instant) {
         if self.tend_at.is_none_or(|at| now < at) {
             return;
@@ -202,14 +199,14 @@ impl NodeStateFile {
         let _ = self.keep(&state, &self.groups.clone());
     }
 
-    /// Reads the cluster map saved before the restart, if any. The node uses it to locate its upstream.
+    /// The map of the cluster from before the restart, if it was stored. It tells the node where its parent is.
     #[must_use]
     pub fn read_map(&self) -> Option<ClusterMap> {
         let bytes = std::fs::read(self.path.with_file_name(MAP_FILE)).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// Saves the map for the next startup. It is only a hint, so it is not synced and may be lost.
+    /// Stores the map for the next start. It is only a hint, so nobody waits for the disk, and it may get lost.
     pub fn keep_map(&self, map: &ClusterMap) {
         let keep = || {
             let mut file = fs::NewFile::create(&self.path.with_file_name(MAP_FILE))?;
@@ -220,16 +217,16 @@ impl NodeStateFile {
         let _: io::Result<()> = keep();
     }
 
-    /// Returns the persisted state.
+    /// The state on the disk.
     #[must_use]
     pub fn get(&self) -> &PersistedState {
         &self.state
     }
 
-    /// Updates the state on disk and then in memory. If the write fails, neither is changed.
+    /// Changes the state on the disk, and then in memory. If the disk refuses, neither changes.
     ///
     /// # Errors
-    /// Fails if the file cannot be written.
+    /// If the file cannot be written.
     pub fn update(&mut self, change: impl FnOnce(&mut PersistedState)) -> Result<(), StateError> {
         let mut state = self.state.clone();
         change(&mut state);
@@ -240,7 +237,7 @@ impl NodeStateFile {
         Ok(())
     }
 
-    /// Returns the persisted key groups.
+    /// The key groups on the disk.
     #[inline]
     pub(crate) fn groups(&self) -> &Groups {
         &self.groups
@@ -272,8 +269,8 @@ pub fn random_node_id() -> Result<NodeId, StateError> {
     Ok(NodeId::from_bytes(bytes))
 }
 
-/// Locks a file or subdirectory against other processes that share the directory, until the returned handle
-/// is dropped. Fails if another process holds the lock.
+/// Keeps other processes in the same directory from writing a file or a subdirectory, until the lock is dropped.
+/// Fails if another process holds the lock.
 pub(crate) fn hold(dir: &Path, name: &str) -> Result<File, StateError> {
     let held = lock(dir, &format!("{LOCK_FILE}-{name}"), FlockOperation::NonBlockingLockExclusive);
     held.map_err(|error| match error {
@@ -282,8 +279,8 @@ pub(crate) fn hold(dir: &Path, name: &str) -> Result<File, StateError> {
     })
 }
 
-/// Like [`hold`], but also excludes cluster nodes, which lock the whole directory. Fails if another process
-/// holds either lock.
+/// Like [`hold`], and also keeps the nodes of clusters away, which take the whole directory.
+/// Fails if another process holds one of the locks.
 pub(crate) fn hold_shared(dir: &Path, name: &str) -> Result<Vec<File>, StateError> {
     Ok(vec![lock(dir, LOCK_FILE, FlockOperation::NonBlockingLockShared)?, hold(dir, name)?])
 }
@@ -311,7 +308,7 @@ fn text_of(state: &PersistedState, groups: &Groups) -> io::Result<String> {
 fn parse(text: &[u8]) -> serde_json::Result<(PersistedState, Groups)> {
     let mut all: serde_json::Map<_, _> = serde_json::from_slice(text)?;
     match all.remove(GROUPS) {
-        // Parse the original text so that errors include a position.
+        // Errors in the text itself have a position.
         None => Ok((serde_json::from_slice(text)?, Groups::default())),
         Some(groups) => Ok((serde_json::from_value(all.into())?, serde_json::from_value(groups)?)),
     }

@@ -1,18 +1,18 @@
-//! A reader that reports its progress.
+//! An input that reports how much of it was read.
 
 use std::io::{self, BufReader, Read};
 
 /// How many bytes are read at a time.
 const PIECE: usize = 1024 * 1024;
 
-/// A reader that passes the size of every read to `tell`, which can abort reading by returning an error.
+/// An input that reports the size of every read to `tell`. `tell` can stop the reading by an error.
 pub(crate) struct Watched<R, F> {
     input: R,
     tell: F,
 }
 
 impl<R: Read, F: FnMut(usize) -> Result<(), String>> Watched<R, F> {
-    /// Wraps `input` in a buffered, progress-reporting reader.
+    /// Puts a buffer in front of `input`.
     pub(crate) fn buffered(input: R, tell: F) -> BufReader<Self> {
         BufReader::with_capacity(PIECE, Self { input, tell })
     }

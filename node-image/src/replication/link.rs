@@ -1,4 +1,4 @@
-//! The data thread's state for a replica's link to its upstream (`parent` in identifiers).
+//! The link of a replica to its parent, on the data thread.
 
 use std::time::{Duration, Instant};
 
@@ -8,35 +8,36 @@ use kv_core::id::NodeId;
 use super::Attach;
 use crate::server::ClientKey;
 
-/// Maximum backoff between attempts when this node cannot load the upstream's data.
+/// The longest pause between attempts if the parent's data does not fit on this node.
 const LONGEST_BACK_OFF: Duration = Duration::from_secs(60);
 
-/// A replica's link to its upstream.
+/// A replica's link to its parent.
 #[derive(Debug)]
 pub struct ParentLink {
-    /// The configured host and port. A managed node instead looks up its upstream's address on each attempt.
+    /// Host and port from the configuration. A managed node looks up the address of its parent at each attempt instead.
     pub address: (String, u16),
-    /// The upstream's node ID, in a managed shard.
+    /// The parent's node id, in a managed shard.
     pub parent: Option<NodeId>,
-    /// Run IDs of all known ancestors: the upstream, its upstream, and so on.
+    /// The run ids of all nodes above this one: of its parent, of the parent's parent, and so on, as far as they are
+    /// known.
     pub lineage: Vec<String>,
-    /// Sequence number of the current attempt. Results of earlier attempts are discarded.
+    /// The number of the present attempt. Results of earlier attempts are dropped.
     pub generation: u64,
-    /// The connection state.
+    /// How far the link has come.
     pub stage: Stage,
-    /// When anything was last received from the upstream.
+    /// When the parent last sent anything.
     pub heard: Instant,
-    /// When replication stream data was last received, if ever.
+    /// When the parent's stream last sent anything. `None` if it never did.
     pub streamed: Option<Instant>,
     /// When the link went down. `None` while it is up.
     pub down_since: Option<Instant>,
-    /// Number of consecutive backoffs; see [`ParentLink::hold_back`].
+    /// How many attempts in a row were held back, see [`ParentLink::hold_back`].
     refusals: u32,
     /// No attempt is made before this time.
     pub held_back: Instant,
 }
 
-/// Connection state of a replication link.
+/// How far a link has come.
 #[derive(Debug)]
 pub enum Stage {
     /// There is no connection. The next attempt begins at `retry_at`.
@@ -46,14 +47,14 @@ pub enum Stage {
     },
     /// Connecting, or in the handshake.
     Attaching(Attach),
-    /// A full resync is in progress.
+    /// A full synchronisation is running.
     Syncing(Attach),
-    /// The stream is being received on this client connection.
+    /// This client receives the stream.
     Streaming(ClientKey),
 }
 
 impl ParentLink {
-    /// Creates a link whose first attempt is due immediately.
+    /// A link whose first attempt begins at once.
     #[must_use]
     pub fn new(address: (String, u16), parent: Option<NodeId>, generation: u64, now: Instant) -> Self {
         Self {
@@ -70,10 +71,9 @@ impl ParentLink {
         }
     }
 
-    /// Called when a full resync has failed, or is needed because the upstream's data could not be applied.
-    /// Returns the delay before the next attempt. The delay grows because each attempt costs the upstream a
-    /// snapshot and usually fails again. If `chance` is set, the failure may be transient, so the first retry
-    /// is immediate.
+    /// Called when a full synchronisation failed, or is needed because the parent's data did not fit. Returns the pause
+    /// before the next attempt. The pause grows, because each attempt costs the parent a snapshot, and usually fails
+    /// again. With `chance` the failure may have been a coincidence, so the first new attempt begins at once.
     pub fn hold_back(&mut self, now: Instant, chance: bool) -> Duration {
         let long_ago = now.saturating_duration_since(self.held_back) > LONGEST_BACK_OFF;
         let before = if long_ago { 0 } else { self.refusals };
@@ -86,7 +86,7 @@ impl ParentLink {
         wait
     }
 
-    /// The link state shown in node reports.
+    /// The name of the state in reports.
     #[must_use]
     pub fn state(&self) -> LinkState {
         match self.stage {
@@ -96,7 +96,7 @@ impl ParentLink {
         }
     }
 
-    /// The client connection that carries the stream.
+    /// The client that receives the stream.
     #[must_use]
     pub fn client(&self) -> Option<ClientKey> {
         match self.stage {

@@ -1,5 +1,4 @@
-//! Replication: the stream and its backlog, connected replicas (feeds), and the link to the upstream
-//! (parent).
+//! Replication: the stream and its backlog, the feeding of replicas, and the link to a parent.
 //!
 //! Source: "Redis replication", section "How Redis replication works"; PSYNC2 as of Redis 4.
 

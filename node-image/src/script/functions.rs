@@ -1,7 +1,6 @@
-//! Function libraries: `FUNCTION LOAD` and `FCALL`. Like keys, libraries are part of the dataset and persist
-//! until deleted.
+//! Libraries of functions: `FUNCTION LOAD`, `FCALL`. Like keys, they are data, and stay until they are deleted.
 //!
-//! Source: "Redis functions" in the Redis documentation.
+//! Source: "Redis functions" in Redis' documentation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -18,19 +17,19 @@ use super::{Call, Given, MOST_BYTES, Ready, Terms};
 use crate::command::CommandError;
 pub use crate::persist::rdb::Text;
 
-/// A function registered by a library.
+/// A function of a library.
 #[derive(Debug)]
 pub struct Function {
-    /// The name as registered. Lookups are case-insensitive.
+    /// The name with which the function was registered. Callers may write it in another case (`Shop`, `shop`).
     pub name: String,
-    /// The description given at registration, if any.
+    /// The description from the library, if there is one.
     pub description: Option<Vec<u8>>,
-    /// The flags given at registration.
+    /// The flags from the library.
     pub flags: ScriptFlags,
 }
 
 impl Function {
-    /// The lookup key: the name in lower case.
+    /// The name under which the function is found.
     fn key(&self) -> Box<[u8]> {
         self.name.as_bytes().to_ascii_lowercase().into()
     }
@@ -43,9 +42,9 @@ fn not_found() -> CommandError {
 /// A loaded library.
 #[derive(Debug)]
 pub struct Library {
-    /// The source code, including the shebang line.
+    /// The whole text, including the first line.
     pub text: Text,
-    /// The library's functions, in registration order.
+    /// Its functions, in the order in which it registers them.
     pub functions: Vec<Function>,
 }
 
@@ -56,13 +55,13 @@ impl Library {
     }
 }
 
-/// The loaded libraries, and the Lua VM that runs them.
+/// The known libraries, and the Lua machine that runs them.
 #[derive(Debug, Default)]
 pub struct Functions {
-    /// Created when the first library is loaded.
+    /// `None` until there is a library.
     engine: Option<Box<Engine>>,
     libraries: BTreeMap<String, Library>,
-    /// Index of all functions, keyed by lower-case name.
+    /// The position of each function, by its name in lower case.
     places: HashMap<Box<[u8]>, Place, RandomState>,
     bytes: usize,
 }
@@ -89,7 +88,7 @@ impl Engine {
         Ok(Self { machine, place, register })
     }
 
-    /// Atomically stores the functions that a library has registered.
+    /// Stores the functions that a library has registered: all of them, or none.
     fn keep(&self, found: &Table, functions: &[Function]) -> Result<Vec<Program>, CommandError> {
         let all = found.raw_get::<Table>("functions").map_err(|error| failure(&error))?;
         let mut kept = Vec::with_capacity(functions.len());
@@ -113,7 +112,7 @@ impl Functions {
         self.libraries.iter().map(|(name, library)| (name.as_str(), library))
     }
 
-    /// The source code of all libraries.
+    /// The texts of all libraries.
     #[must_use]
     pub fn texts(&self) -> Vec<Text> {
         self.libraries.values().map(|library| Arc::clone(&library.text)).collect()
@@ -131,7 +130,7 @@ impl Functions {
         self.places.is_empty()
     }
 
-    /// Memory used by the Lua VM, in bytes.
+    /// Bytes that the Lua machine takes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.engine.as_ref().map_or(0, |engine| engine.machine.memory())
@@ -150,19 +149,20 @@ impl Functions {
         found.ok_or_else(not_found)
     }
 
-    /// Prepares a function to run. Fails if there is no function with this name.
+    /// A function, ready to run.
+    /// Fails if there is no function with this name.
     pub(crate) fn ready(&self, name: &[u8]) -> Result<Ready, CommandError> {
         let &Place { flags, program, .. } = self.find(name)?;
         let machine = Rc::clone(&self.engine.as_ref().ok_or_else(not_found)?.machine);
         Ok(Ready { machine, program, flags: Some(flags), is_function: true })
     }
 
-    /// Loads a library and returns its name. `replace` allows replacing a library of the same name. `until`
-    /// is the deadline for registering its functions.
+    /// Loads a library. With `replace` it may replace one with the same name. `until` is the time limit for registering
+    /// its functions. Returns the name of the library.
     ///
     /// # Errors
-    /// If the source is not a valid library, or the library or one of its functions already exists. The
-    /// loaded libraries are left unchanged.
+    /// If the text is not a valid library, or if its name or a function exists already. The libraries are then
+    /// unchanged.
     pub fn load(
         &mut self,
         text: Text,
@@ -193,11 +193,7 @@ impl Functions {
         }
         let library = Library { text: Arc::clone(&text), functions };
         if self.bytes - old + library.bytes() > MOST_BYTES {
-            return refuse(
-                "the size limit for loaded functions has been reached: remove libraries with FUNCTION \
-                 DELETE"
-                    .to_owned(),
-            );
+            return refuse("too many bytes of functions are loaded: FUNCTION DELETE removes some".to_owned());
         }
         let programs = engine.keep(&found, &library.functions)?;
         self.remove(&name);
@@ -234,7 +230,7 @@ impl Functions {
         Ok(())
     }
 
-    /// Loads several libraries atomically.
+    /// Loads several libraries: all of them, or none.
     ///
     /// # Errors
     /// If a library cannot be loaded: see [`Functions::load`].
@@ -279,11 +275,11 @@ impl Functions {
 /// What happens to the existing libraries when others are restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// Keep existing libraries, and fail on a name conflict.
+    /// They stay. The names of new libraries must be free.
     Append,
-    /// Keep existing libraries, but replace them on a name conflict.
+    /// They stay, except for those that have the name of a new one.
     Replace,
-    /// Delete all existing libraries.
+    /// They are deleted.
     Flush,
 }
 

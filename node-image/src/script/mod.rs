@@ -1,7 +1,6 @@
-//! Lua scripting for `EVAL` and `FCALL`: the Lua VM, its libraries and the script cache.
+//! Lua scripts for `EVAL`, and functions for `FCALL`: the Lua machine, its libraries, and the known scripts.
 //!
-//! This module does not depend on the server. The caller of [`Scripts::run`] provides the implementation of
-//! `redis.call`.
+//! This module does not depend on the server. The caller of [`Scripts::run`] provides the function behind `redis.call`.
 
 mod arguments;
 mod bits;
@@ -38,28 +37,28 @@ pub use limits::{MOST_MEMORY, forget_signals, heed_signals};
 use machine::{Machine, Program};
 use problem::Chunk;
 
-/// Maximum number of cached scripts that were not loaded with `SCRIPT LOAD`. The least recently used is
-/// evicted first.
+/// How many scripts are remembered that were run without `SCRIPT LOAD`. The one that has not run for the longest time
+/// is forgotten first.
 const PASSING: usize = 500;
 
-/// Maximum total size of cached scripts. The same limit applies to functions.
+/// The largest size of all known scripts together. The same limit applies to functions.
 const MOST_BYTES: usize = 64 << 20;
 
-/// The SHA-1 of a script's source, which clients use to identify the script.
+/// The SHA-1 of a script's text, by which clients refer to the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest([u8; 20]);
 
 impl Digest {
-    /// Computes the digest of `text`.
+    /// The digest of this text.
     #[must_use]
     pub fn of(text: &[u8]) -> Self {
         Self(Sha1::digest(text).into())
     }
 
-    /// Parses 40 hexadecimal digits.
+    /// Reads 40 hexadecimal digits.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        /// Maps each byte to its hex digit value. Invalid digits have the high bits set.
+        /// The value of each byte as a digit. Other bytes have higher bits set.
         const VALUES: [u8; 256] = {
             let (mut values, mut byte) = ([u8::MAX; 256], 0);
             let mut rest = values.as_mut_slice();
@@ -102,27 +101,25 @@ impl fmt::Display for Digest {
 struct Script {
     program: Program,
     text: Rc<[u8]>,
-    /// The flags from the shebang line (`#!lua flags=no-writes`), if there is one.
+    /// The flags in its first line (`#!lua flags=no-writes`), if there is one.
     flags: Option<ScriptFlags>,
-    /// The script's key in [`Scripts::passing`]. `None` if it was loaded with `SCRIPT LOAD`, which exempts it
-    /// from eviction.
+    /// The key of the script in [`Scripts::passing`]. `None` if it was loaded by `SCRIPT LOAD`, so that it stays.
     listed: Option<u64>,
-    /// The logical time of the script's last use.
+    /// The turn in which the script last ran.
     used: Cell<u64>,
 }
 
-/// The Lua VM and the script cache.
+/// The Lua machine and the known scripts.
 #[derive(Debug)]
 pub struct Scripts {
     machine: Rc<Machine>,
     known: HashMap<Digest, Script, RandomState>,
-    /// Maps source code to its digest. A lookup is much faster than computing the SHA-1.
+    /// The digests of the known texts. Looking a text up is much faster than computing its digest.
     digests: HashMap<Rc<[u8]>, Digest, RandomState>,
-    /// The evictable scripts, keyed by the logical time of some past use. The LRU order is updated lazily, on
-    /// eviction.
+    /// The scripts that may be forgotten, each by a turn in which it ran. The order is corrected when one must go.
     passing: BTreeMap<u64, Digest>,
     turn: Cell<u64>,
-    /// Number of scripts evicted since the last call to [`Scripts::take_evicted`].
+    /// How many scripts were forgotten since [`Scripts::take_evicted`] was called.
     evicted: u64,
     bytes: usize,
 }
@@ -139,21 +136,21 @@ pub struct Called {
 /// The keys and the other arguments of a script.
 pub type Given<'a> = (&'a [&'a [u8]], &'a [&'a [u8]]);
 
-/// Settings for one script run.
+/// The conditions under which a script runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
-    /// The time limit. A script that has written may exceed it, unless the process is shutting down.
+    /// The time limit. A script that has written may run longer, until the process should end.
     pub most: Option<Duration>,
     /// The protocol of the reply.
     pub protocol: Protocol,
-    /// Maximum reply size. A longer reply is truncated, and the client is disconnected.
+    /// The longest reply. A longer one is cut off, and its client is closed.
     pub most_output: usize,
 }
 
-/// Whether a script wants to run a command or only check its permissions.
+/// Why a script names a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
-    /// Run the command and reply in this protocol.
+    /// The command is to run, and to reply in this protocol.
     Run(Protocol),
     /// The reply is a boolean: whether the user may run the command.
     Check,
@@ -163,35 +160,35 @@ pub enum Purpose {
 pub type Call<'a> = dyn FnMut(&[&[u8]], Purpose) -> Result<Called, CommandError> + 'a;
 
 impl Scripts {
-    /// Creates a Lua VM with an empty script cache.
+    /// A Lua machine without scripts.
     ///
     /// # Errors
-    /// If there is not enough memory for the VM.
+    /// If there is no memory for the machine.
     pub fn new() -> Result<Self, CommandError> {
         let machine = Machine::new(Chunk("@user_script")).map_err(|error| problem::failure(&error))?;
         let (known, digests, passing, turn) = Default::default();
         Ok(Self { machine: Rc::new(machine), known, digests, passing, turn, evicted: 0, bytes: 0 })
     }
 
-    /// The number of cached scripts.
+    /// The number of known scripts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// Whether the script cache is empty.
+    /// Whether no script is known.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Memory used by the Lua VM, in bytes.
+    /// Bytes that the Lua machine takes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.machine.memory()
     }
 
-    /// Whether a script is cached.
+    /// Whether a script is known.
     #[must_use]
     pub fn knows(&self, digest: &Digest) -> bool {
         self.known.contains_key(digest)
@@ -203,16 +200,16 @@ impl Scripts {
         self.known.get(digest).and_then(|script| script.flags)
     }
 
-    /// The source of a cached script.
+    /// The text of a script, if it is known.
     #[must_use]
     pub fn text(&self, digest: &Digest) -> Option<&[u8]> {
         self.known.get(digest).map(|script| &*script.text)
     }
 
-    /// Compiles and caches a script, unless it is already cached. `keep` exempts it from eviction.
+    /// Compiles a script, unless it is known already. With `keep` it stays until all scripts are deleted.
     ///
     /// # Errors
-    /// If the source is not valid Lua, or the cache is full.
+    /// If the text is not valid Lua, or if there is no room for it.
     pub fn load(&mut self, text: &[u8], keep: bool) -> Result<Digest, CommandError> {
         let Some(&digest) = self.digests.get(text) else { return self.add(text, keep) };
         if keep && let Some(listed) = self.known.get_mut(&digest).and_then(|script| script.listed.take()) {
@@ -229,7 +226,9 @@ impl Scripts {
         let (body, flags) = header::of_script(text)?;
         while !keep && self.bytes + text.len() > MOST_BYTES && self.evict() {}
         if self.bytes.saturating_add(text.len()) > MOST_BYTES {
-            return Err(CommandError::text("ERR the script cache is full: clear it with SCRIPT FLUSH"));
+            return Err(CommandError::text(
+                "ERR too many bytes of scripts are loaded: SCRIPT FLUSH forgets them",
+            ));
         }
         let program = self.machine.compile(body)?;
         let turn = self.next_turn();
@@ -252,7 +251,7 @@ impl Scripts {
         self.turn.get()
     }
 
-    /// Evicts the least recently used script. Returns false if no script is evictable.
+    /// Forgets the script that has not run for the longest time. Returns false if none may be forgotten.
     fn evict(&mut self) -> bool {
         while let Some((listed, digest)) = self.passing.pop_first() {
             if let Some(script) = self.known.get_mut(&digest).filter(|script| script.used.get() != listed) {
@@ -268,12 +267,13 @@ impl Scripts {
         false
     }
 
-    /// The number of scripts evicted since the last call.
+    /// How many scripts had to make way for others since the last call.
     pub(crate) fn take_evicted(&mut self) -> u64 {
         std::mem::take(&mut self.evicted)
     }
 
-    /// Prepares a script to run, and marks it as recently used. Fails if the script is not cached.
+    /// A script, ready to run. That counts as a use of it.
+    /// Fails if the script is not known.
     pub(crate) fn ready(&self, digest: &Digest) -> Result<Ready, CommandError> {
         let script = self.known.get(digest).ok_or_else(unknown)?;
         script.used.set(self.next_turn());

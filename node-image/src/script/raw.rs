@@ -1,13 +1,11 @@
-//! Safe access to the Lua stack and tables that bypasses mlua's handles, whose overhead exceeds the run time
-//! of a short script.
+//! Safe access to the stack and the tables of Lua, without the handles of mlua, which cost more than a short script.
 //!
-//! All unsafe scripting code is in this module. It relies on three invariants of `lua/bridge.c`:
+//! All unsafe code of scripts is here. It rests on three facts about `lua/bridge.c`:
 //!
-//! - No function called from here lets a Lua error escape, so an error never unwinds through a Rust frame.
-//! - Only [`Runner::run`] runs Lua code or the garbage collector, so an [`Item`] stays valid for the lifetime
-//!   of its [`Frame`].
-//! - A [`Frame`] only modifies tables that it created, and an [`Item`] never refers to such a table.
-#![expect(unsafe_code, reason = "FFI calls and direct access to Lua's value layout")]
+//! - No function that is called from here lets a Lua error escape. So no error jumps over a frame of Rust.
+//! - Only [`Runner::run`] runs Lua code or the collector. So an [`Item`] stays valid while its [`Frame`] lives.
+//! - A [`Frame`] changes only tables that it has made, and an [`Item`] never shows such a table.
+#![expect(unsafe_code, reason = "the calls of C, and the layout of Lua's values")]
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -94,12 +92,12 @@ unsafe extern "C-unwind" {
     fn kv_native(state: *mut lua_State) -> c_int;
 }
 
-/// Error codes that a function returns to `kv_native` in place of a result count.
+/// What a function returns to `kv_native` instead of the number of its results.
 const RAISE: c_int = -1;
 const RAISE_WITH_LINE: c_int = -2;
 const NO_MEMORY: c_int = -3;
 
-/// Pre-interned field names. The order must match `make_names` in `lua/guard.h`.
+/// The names of fields that need no look-up of their text. `make_names` in `lua/guard.h` has the same order.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Name {
@@ -114,7 +112,7 @@ pub(super) enum Name {
     Set,
 }
 
-/// A borrowed Lua value.
+/// A value of Lua.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Item<'a> {
     Nil,
@@ -129,11 +127,10 @@ pub(super) enum Item<'a> {
 }
 
 /// # Safety
-/// `kind` and `payload` must belong to a value that stays alive and unchanged for `'a`.
+/// `kind` and `payload` are those of a value that stays alive and unchanged for `'a`.
 #[inline]
 unsafe fn item<'a>(state: *mut lua_State, kind: c_int, payload: Payload) -> Item<'a> {
-    // SAFETY: `kind` identifies the active field of the payload, and `kv_text` returns the string's true
-    // length.
+    // SAFETY: the kind says which field of the payload is set. A string has as many bytes as `kv_text` says.
     unsafe {
         match kind {
             ffi::LUA_TNIL => Item::Nil,
@@ -153,21 +150,21 @@ unsafe fn item<'a>(state: *mut lua_State, kind: c_int, payload: Payload) -> Item
 /// As for [`item`].
 #[inline]
 unsafe fn item_at<'a>(state: *mut lua_State, value: *const Value) -> Item<'a> {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: the caller's promise.
     unsafe { item(state, (*value).kind, (*value).payload) }
 }
 
 impl<T> Slice<T> {
     /// # Safety
-    /// The items must stay alive and unchanged for `'a`.
+    /// The items stay alive and unchanged for `'a`.
     #[inline]
     unsafe fn items<'a>(self) -> &'a [T] {
-        // SAFETY: guaranteed by the caller. The pointer can be null only if the slice is empty.
+        // SAFETY: the caller's promise. Only an empty slice can begin at null.
         if self.len == 0 { &[] } else { unsafe { std::slice::from_raw_parts(self.start, self.len) } }
     }
 }
 
-/// A read-only view of a table. Its metatable is ignored.
+/// A table that can be read. Its metatable is ignored.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Table<'a> {
     state: *mut lua_State,
@@ -187,13 +184,13 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The number of slots that [`Table::pairs`] visits in the array part and in the hash part.
+    /// How many places [`Table::pairs`] looks at: those for a list, and those for other keys.
     pub(super) fn room(self) -> (usize, usize) {
         let (list, places) = self.parts();
         (list.len(), places.len())
     }
 
-    /// The item at the 1-based `index`.
+    /// The item with this index, from 1.
     #[inline]
     pub(super) fn get(self, index: usize) -> Item<'a> {
         let Ok(index) = c_int::try_from(index) else { return Item::Nil };
@@ -232,28 +229,28 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Formats a number as Lua does, with 14 significant digits.
+/// Writes a number as Lua does, with 14 digits.
 pub(super) fn digits(number: f64, text: &mut [u8; 32]) -> &[u8] {
     let len = kv_digits(number, text);
     text.get(..len).unwrap_or_default()
 }
 
-/// An error from a native function.
+/// Why a function fails.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// The VM reached its memory limit.
+    /// The machine has reached its limit for memory.
     Memory,
-    /// An error message, to be prefixed with the script's line number.
+    /// An error with this text, after the line of the script.
     Text(String),
-    /// The argument at this 1-based position is invalid.
+    /// The argument with this number, from 1, is not valid.
     Argument(usize, String),
-    /// An error reply with its own code and no line number.
+    /// An error with its own code, and without a line.
     Reply(String),
-    /// The error value is on top of the stack.
+    /// The error is the last value that was pushed.
     Pushed,
 }
 
-/// The outcome of a native function. On success, the values that it pushed are its return values.
+/// The result of a function. The values that it has pushed are its results.
 pub(super) type Outcome = Result<(), Fault>;
 
 /// The arguments of a function, and the values that it has pushed.
@@ -271,23 +268,23 @@ impl<'a> Frame<'a> {
         self.arguments
     }
 
-    /// The argument at the 0-based `index`.
+    /// The argument with this index, from 0.
     #[inline]
     pub(super) fn argument(&self, index: usize) -> Option<Item<'a>> {
-        // SAFETY: the arguments stay on the stack, below anything that the frame modifies.
+        // SAFETY: the arguments stay on the stack, below all that the frame changes.
         (index < self.arguments).then(|| unsafe { item_at(self.state, kv_value(self.state, index)) })
     }
 
-    /// The argument at `index` as a number. Numeric strings are coerced.
+    /// An argument as a number. A text with digits is converted.
     pub(super) fn number(&self, index: usize) -> Option<f64> {
         let mut number = 0.0;
-        // SAFETY: the value is on the stack, and is not modified.
+        // SAFETY: the value is on the stack, and stays as it is.
         let is_number =
             index < self.arguments && unsafe { kv_number(kv_value(self.state, index), &mut number) } != 0;
         is_number.then_some(number)
     }
 
-    /// Charges `steps` instructions to the script, so that the time limit is checked sooner.
+    /// Counts work as so many instructions, so that the time is checked the sooner.
     pub(super) fn charge(&self, steps: usize) {
         // SAFETY: the state is alive.
         unsafe { kv_charge(self.state, steps) }
@@ -298,8 +295,7 @@ impl<'a> Frame<'a> {
         self.pushed
     }
 
-    /// Replaces the top `taken` values with one. `work` runs only if that many were pushed, and must leave
-    /// the stack unchanged on failure.
+    /// Replaces `taken` values by one. `work` runs only if so many were pushed, and on failure changes nothing.
     #[inline]
     fn replace(&mut self, taken: usize, work: impl FnOnce(*mut lua_State) -> c_int) -> Outcome {
         if taken > self.pushed || work(self.state) == 0 {
@@ -309,7 +305,7 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    /// Moves the top `moved` values into the table below them. `work` must pop them even on failure.
+    /// Moves `moved` values into the table below them. `work` takes them from the stack also on failure.
     #[inline]
     fn store(&mut self, moved: usize, work: impl FnOnce(*mut lua_State) -> c_int) -> Outcome {
         if moved >= self.pushed {
@@ -349,28 +345,28 @@ impl<'a> Frame<'a> {
         self.replace(0, |state| unsafe { kv_push_text(state, text.as_ptr(), text.len()) })
     }
 
-    /// Pushes a table preallocated for `items` array elements.
+    /// Pushes a table with room for a list of so many items.
     #[inline]
     pub(super) fn push_table(&mut self, items: usize) -> Outcome {
-        /// For larger arrays, Lua raises an error other than out-of-memory.
+        /// Lua raises an error of another kind for a longer list.
         const MOST: usize = 1 << 26;
         // SAFETY: the state is alive.
         self.replace(0, |state| unsafe { kv_push_table(state, items.min(MOST) as c_int) })
     }
 
-    /// Replaces the top `count` values with an array that contains them.
+    /// Replaces the last values by a list of them.
     pub(super) fn gather(&mut self, count: u16) -> Outcome {
         // SAFETY: the values are on the stack.
         self.replace(count.into(), |state| unsafe { kv_gather(state, count.into()) })
     }
 
-    /// Wraps the top value in a table, under the field `name`.
+    /// Replaces the last value by a table in which it has this name.
     pub(super) fn wrap(&mut self, name: Name) -> Outcome {
         // SAFETY: the value is on the stack.
         self.replace(1, |state| unsafe { kv_wrap(state, name) })
     }
 
-    /// Pops the top value into the table below it.
+    /// Moves the last value into the table below it.
     #[inline]
     pub(super) fn set_item(&mut self, index: usize) -> Outcome {
         let index = c_int::try_from(index).map_err(|_| Fault::Memory)?;
@@ -378,13 +374,13 @@ impl<'a> Frame<'a> {
         self.store(1, |state| unsafe { kv_set_item(state, index) })
     }
 
-    /// Pops a key and a value into the table below them. The pair is dropped if the key is nil or NaN.
+    /// Moves a key and a value into the table below them. A key that is nil or not a number is left out.
     pub(super) fn set_pair(&mut self) -> Outcome {
         // SAFETY: all three values are on the stack, and C checks that the lowest one is a table.
         self.store(2, |state| unsafe { kv_set_pair(state) })
     }
 
-    /// Moves the top value below the other results.
+    /// Makes the last value the first result.
     pub(super) fn sink(&mut self) {
         if let Some(others) = self.pushed.checked_sub(1) {
             // SAFETY: all these values are on the stack.
@@ -392,7 +388,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Pops the top value.
+    /// Removes the last value.
     pub(super) fn pop(&mut self) {
         if let Some(others) = self.pushed.checked_sub(1) {
             self.pushed = others;
@@ -407,7 +403,7 @@ impl<'a> Frame<'a> {
         unsafe { kv_drop(self.state, std::mem::take(&mut self.pushed)) }
     }
 
-    /// Pushes the error value, and returns the code that tells `kv_native` how to raise it.
+    /// Leaves the error of a function as the last value. Returns how `kv_native` is to raise it.
     #[cold]
     fn fail(&mut self, name: &str, fault: Fault) -> c_int {
         if !matches!(fault, Fault::Pushed) {
@@ -430,7 +426,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// A Rust function in the layout that `kv_native` expects.
+/// A function of Rust, as `kv_native` calls it.
 #[repr(C)]
 struct Native<F> {
     enter: unsafe extern "C" fn(*mut lua_State, *const Self, usize) -> c_int,
@@ -438,12 +434,12 @@ struct Native<F> {
     run: F,
 }
 
-/// Keeps a VM's native functions alive until after the VM is closed.
+/// The functions that a machine can call. They are dropped after the machine is closed.
 #[derive(Default)]
 struct Natives(Vec<Rc<dyn std::any::Any>>);
 
 /// # Safety
-/// Must be called by Lua, with `arguments` values on the stack.
+/// Lua calls it, with so many arguments on the stack.
 unsafe extern "C" fn enter<F>(state: *mut lua_State, native: *const Native<F>, arguments: usize) -> c_int
 where
     F: Fn(&mut Frame<'_>) -> Outcome,
@@ -457,7 +453,7 @@ where
     }
 }
 
-/// Registers a function in a library. `run` must access the VM only through its frame.
+/// Adds a function to a library. `run` must not use the machine in any other way than by its frame.
 pub(super) fn add<F>(lua: &Lua, library: &mlua::Table, name: &'static str, run: F) -> mlua::Result<()>
 where
     F: Fn(&mut Frame<'_>) -> Outcome + 'static,
@@ -473,19 +469,19 @@ where
     library.raw_set(name, function)
 }
 
-/// Runs a VM's compiled programs.
+/// Runs the programs of a machine.
 #[derive(Debug)]
 pub(super) struct Runner {
     state: *mut lua_State,
     kit: Kit,
     is_running: Cell<bool>,
-    /// Keeps the targets of the raw pointers above alive.
+    /// These keep alive what the pointers above point to.
     _kept: ([mlua::Table; 2], Function, Lua),
 }
 
 impl Runner {
-    /// `programs` maps indices to programs, and `globals` receives `KEYS` and `ARGV`. `describe` is the error
-    /// handler, called at the point where an error is raised.
+    /// `programs` has the programs by their numbers, and `globals` gets `KEYS` and `ARGV`. `describe` gets each error
+    /// where it is raised.
     pub(super) fn new(
         lua: &Lua,
         programs: mlua::Table,
@@ -493,7 +489,7 @@ impl Runner {
         describe: Function,
     ) -> mlua::Result<Self> {
         let mut main = std::ptr::null_mut();
-        // SAFETY: the closure does not touch the stack. Outside a callback, it receives the main Lua state.
+        // SAFETY: the closure leaves the stack alone. Outside of a callback its state is the main one.
         unsafe { lua.exec_raw::<()>((), |state| main = state) }?;
         let kit = Kit {
             programs: programs.to_pointer(),
@@ -508,15 +504,14 @@ impl Runner {
         })
     }
 
-    /// Memory used by Lua values, in bytes.
+    /// The bytes that the values of Lua take.
     pub(super) fn memory(&self) -> usize {
         // SAFETY: the state is alive.
         unsafe { kv_memory(self.state) }
     }
 
-    /// Runs a program. `give` pushes `KEYS` and `ARGV`, which are also passed as parameters if `passes` is
-    /// set. `read` receives the result or the error description, and must not use the VM. Returns `None` if
-    /// the program could not be started.
+    /// Runs a program. `give` pushes `KEYS` and `ARGV`, which with `passes` are its arguments, too. `read` gets the
+    /// result, or the description of the error; it must not use the machine. `None` if the program cannot begin.
     #[inline]
     pub(super) fn run<T>(
         &self,
@@ -541,11 +536,11 @@ impl Runner {
     }
 }
 
-/// Gives native functions access to the host of the running script.
+/// The place where the functions of a machine find the host of the running script.
 #[derive(Debug, Default)]
 pub(super) struct Hosting(Cell<Option<NonNull<dyn Host>>>);
 
-/// A guard that clears a [`Hosting`], even on panic.
+/// Empties a [`Hosting`], also after a panic.
 struct Vacate<'a>(&'a Hosting);
 
 impl Drop for Vacate<'_> {
@@ -558,7 +553,7 @@ impl Hosting {
     /// Lends the host to [`Hosting::with`] while `work` runs.
     #[inline]
     pub(super) fn during<'h, T>(&self, host: &mut (dyn Host + 'h), work: impl FnOnce() -> T) -> T {
-        // SAFETY: this only erases the lifetime, and the pointer is cleared before the borrow ends.
+        // SAFETY: only the lifetime changes, and the pointer is removed before that ends.
         let host = unsafe { std::mem::transmute::<NonNull<dyn Host + 'h>, NonNull<dyn Host>>(host.into()) };
         self.0.set(Some(host));
         let _vacate = Vacate(self);

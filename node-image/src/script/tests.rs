@@ -1,8 +1,8 @@
-//! Script tests that run without a server.
+//! Tests of scripts without a server.
 
 use super::*;
 
-/// Run settings with no limits.
+/// Terms without a limit.
 const FREE: Terms = Terms { most: None, protocol: Protocol::Resp2, most_output: usize::MAX };
 
 /// Runs a script, and returns its reply. `call` answers its commands.

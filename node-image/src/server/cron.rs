@@ -21,8 +21,7 @@ impl Server {
             || self.clients.has_queued()
     }
 
-    /// Whether background work may resume shortly without an event, because a pause expires or the file
-    /// writer threads can accept more data.
+    /// Whether work may go on in a moment, without an event: after its pause, or when the threads that write files have taken more.
     pub(super) fn has_work_soon(&self) -> bool {
         self.throttles_streams()
             || self.storage.persistence().walking()
@@ -31,7 +30,7 @@ impl Server {
             || self.is_relocating()
     }
 
-    /// Advances incremental background work.
+    /// Continues work that is done in pieces.
     pub(super) fn background_work(&mut self) {
         if self.gate.marking_until().is_some_and(|until| self.clock.instant >= until) {
             self.set_marking(None);
@@ -71,7 +70,7 @@ impl Server {
         self.clients.peaks.turn(self.clock.unix_ms / 1000);
         self.trim_buffers();
         self.clients.trim_spares();
-        self.accept(); // connections left pending when file descriptors ran out
+        self.accept(); // what a lack of descriptors left waiting
         self.tend_tls();
         self.tend_oom_score();
         self.tend_fault();
@@ -106,19 +105,16 @@ impl Server {
         self.counters.turns_mut().cron += began.elapsed();
     }
 
-    /// Checks the next batch of clients, since there may be too many for one tick. Each client is checked at
-    /// least once per second.
+    /// Checks some of the clients. Each client is checked at least once per second; there may be too many to check all
+    /// at once.
     fn tend_clients(&mut self) {
         for key in self.clients.sweep(self.tunables.hz) {
             self.tend_client(key);
         }
     }
 
-    /// Disconnects a client if it:
-    /// - uses a reserved connection above `maxclients`, but did not authenticate as an operator or node in
-    ///   time
-    /// - has been idle for longer than `timeout`
-    /// - has exceeded the soft output buffer limit for too long
+    /// Closes a client in three cases: it has a place beyond `maxclients` but did not log in as operator or node in
+    /// time, it was idle for longer than `timeout`, or its output was above the soft limit for too long.
     fn tend_client(&mut self, key: ClientKey) {
         let now = self.clock.instant;
         let Some(client) = self.clients.get_mut(key) else { return };

@@ -1,4 +1,4 @@
-//! A validated snapshot of the TLS directives and files, used for new connections.
+//! The TLS that directives and files describe at one time, checked and ready for new connections.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
 use super::certificates::{Auth, Identity, Pem, TlsError};
 
-/// Maximum size of the session resumption cache, which is allocated up front.
+/// The most sessions that are kept for resumption. Their table is allocated at once.
 const MOST_SESSIONS: usize = 20_480;
 
-/// The TLS directives.
+/// The directives that concern TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
-    /// `kv-tls-file`. If set, the file overrides the certificate directives.
+    /// `kv-tls-file`. If it is set, the file replaces the directives for certificates.
     file: String,
     has_port: bool,
-    /// Whether outgoing connections use TLS.
+    /// Whether the node connects to other servers by TLS.
     connects: bool,
     to_clients: Identity,
     to_parent: Identity,
@@ -33,25 +33,25 @@ pub struct Setup {
 /// The certificates for new connections.
 #[derive(Debug, Default)]
 pub struct Context {
-    /// The configuration for incoming connections; `None` if no port uses TLS.
+    /// The configuration for clients; `None` if no port speaks TLS.
     pub(super) server: Option<Arc<ServerConfig>>,
     user_from: Option<UserFrom>,
-    /// TLS settings for connections between the nodes of a managed cluster.
+    /// The TLS among the nodes of a managed cluster.
     pub cluster: Option<Cluster>,
-    /// The certificate presented to clients.
+    /// The certificate for clients.
     pub certificate: Option<Certificate>,
-    /// The certificate from `tls-client-cert-file`.
+    /// The certificate of `tls-client-cert-file`.
     pub client_certificate: Option<Certificate>,
     /// The trusted CAs.
     pub authorities: Vec<Certificate>,
 }
 
-/// TLS settings for connections between the nodes of a managed cluster.
+/// The TLS among the nodes of a managed cluster.
 #[derive(Debug)]
 pub struct Cluster {
     /// Which connections use TLS.
     pub mode: Mode,
-    /// Digest of the `kv-tls-file` contents.
+    /// Digest of the text of `kv-tls-file`.
     pub digest: String,
     /// The configuration for connections to other nodes.
     pub client: Arc<ClientConfig>,
@@ -59,7 +59,7 @@ pub struct Cluster {
 }
 
 impl Setup {
-    /// Reads the directives. Returns `None` if TLS is not enabled.
+    /// Reads the directives; `None` if they ask for no TLS.
     #[must_use]
     pub fn new(settings: &Settings) -> Option<Self> {
         let sessions = match usize::try_from(settings.number("tls-session-cache-size")) {
@@ -85,14 +85,13 @@ impl Setup {
         (setup.serves() || setup.connects).then_some(setup)
     }
 
-    /// Whether any port accepts TLS.
+    /// Whether a port speaks TLS.
     #[must_use]
     pub fn serves(&self) -> bool {
         self.has_port || !self.file.is_empty()
     }
 
-    /// A digest that changes whenever a file does. `None` while a file is unreadable, for example during a
-    /// renewal.
+    /// Differs after a file has changed. `None` while a file cannot be read, as in the middle of a renewal.
     pub(super) fn version(&self) -> Option<String> {
         let text = match self.file.as_str() {
             "" => {
@@ -104,10 +103,10 @@ impl Setup {
         Some(digest(&text))
     }
 
-    /// Loads the files.
+    /// Reads the files.
     ///
     /// # Errors
-    /// Fails if the certificates for incoming connections are unreadable or invalid.
+    /// If the certificates for clients cannot be read or used.
     pub fn load(&self) -> Result<Context, TlsError> {
         if !self.file.is_empty() {
             return self.load_bundle();
@@ -123,15 +122,13 @@ impl Setup {
         })
     }
 
-    /// Reloads the files with stricter checks, since a running node can keep its current certificates. `now`
-    /// is in Unix seconds.
+    /// Reads the files for a node that runs, and can keep its present certificates. `now` is in seconds since 1970.
     ///
     /// # Errors
-    /// Fails if any certificate is unusable, expired or not yet valid.
+    /// If any certificate cannot be used, or is not valid now.
     pub fn reload(&self, now: i64) -> Result<Context, TlsError> {
         let context = self.load()?;
-        // The operator has already validated its certificate, and must be able to update the rest of the file
-        // even after the certificate has expired.
+        // The operator has checked its certificate, and may change the rest of the file after the certificate has ended.
         if context.cluster.is_none() {
             if self.connects {
                 self.to_parent.client()?;
@@ -144,9 +141,9 @@ impl Setup {
     fn load_bundle(&self) -> Result<Context, TlsError> {
         let damaged = |why: String| TlsError::Bundle { path: self.file.clone(), why };
         let text = std::fs::read(&self.file).map_err(|error| damaged(error.to_string()))?;
-        // Discard the parser's message, which could leak part of the key.
-        let bundle: Bundle = serde_json::from_slice(&text)
-            .map_err(|_| damaged("the file was not written by the operator".into()))?;
+        // The message of the parser could show a part of the key.
+        let bundle: Bundle =
+            serde_json::from_slice(&text).map_err(|_| damaged("the operator did not write this".into()))?;
         let client = bundle.client().map_err(|error| damaged(error.to_string()))?;
         let pinned = bundle.pinned().map_err(|error| damaged(error.to_string()))?;
         let (authorities, auth, user_from) = match bundle.clients {
@@ -190,7 +187,7 @@ fn described(pem: &Pem) -> impl Iterator<Item = Certificate> {
     pem.certificates().into_iter().flatten().filter_map(|der| Certificate::of_der(&der).ok())
 }
 
-/// The certificate that matches the key, or the first one in the file if the key is unusable.
+/// The certificate that belongs to the key; the first of the file if the key cannot be used.
 fn own(identity: &Identity) -> Option<Certificate> {
     match identity.own() {
         Ok(own) => Certificate::of_der(own?.cert.first()?).ok(),
@@ -204,10 +201,10 @@ impl Context {
         Self { certificate: own(identity), authorities, ..Self::default() }
     }
 
-    /// Checks that the node's own certificates and at least one CA are valid at `now`.
+    /// Checks that the node's own certificates are valid at this time, and at least one of the CAs.
     ///
     /// # Errors
-    /// Names the directive of the first invalid certificate.
+    /// The first certificate that is not.
     pub fn check_dates(&self, now: i64) -> Result<(), TlsError> {
         let is_invalid = |certificate: &Certificate| !(certificate.begins..=certificate.ends).contains(&now);
         let groups = [
@@ -219,7 +216,7 @@ impl Context {
         invalid.map_or(Ok(()), |(directive, _)| Err(TlsError::Dates(directive)))
     }
 
-    /// The usernames in a client's verified certificate. The cluster's own certificates never map to a user.
+    /// The users that a client's verified certificate names. The certificates of the cluster itself name none.
     pub(super) fn users(&self, der: &CertificateDer<'_>) -> Vec<String> {
         let is_own = self.cluster.iter().flat_map(|cluster| &cluster.pinned).any(|pinned| pinned == der);
         let certificate = || Certificate::of_der(der).unwrap_or_default();

@@ -1,9 +1,8 @@
-//! Gossip between unmanaged nodes. Nodes exchange their views of the cluster ("letters") about once per
-//! second, and immediately after a change. Each peer has its own thread, so a hung peer does not delay the
-//! others.
+//! Telling other nodes without an operator what this one knows, and hearing what they do: about once a second, and at once
+//! when something is new. A thread for each node, so that one that hangs holds up nobody.
 //!
-//! Gossip uses the data port (`CLUSTER KV-EXCHANGE`) and the same user as replication. Most of the time both
-//! sides have the same records, so they only exchange a digest.
+//! It goes by the data port (`CLUSTER KV-EXCHANGE`), under the same user as replication. Most of the time both sides know
+//! the same, and only say so.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,43 +20,42 @@ use serde::{Deserialize, Serialize};
 use super::roster::{NodeRecord, Roster};
 use crate::outside::{Address, Connection, OutsideError, connect};
 
-/// Gossip interval when nothing has changed. It is reduced if the node timeout is short.
+/// How often a node is asked of which nothing is new, unless the timeout for nodes is short.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Timeout for connecting and for a reply.
+/// How long connecting, or an answer, may take.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A gossip message.
+/// What one node tells another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Letter {
-    /// The sender.
+    /// Who writes.
     pub from: NodeId,
-    /// Digest of all the sender's node records.
+    /// Of all node records that it has.
     pub digest: String,
-    /// The node records. Omitted if the recipient is known to have the same ones.
+    /// The node records; left out if the other side is known to have the same.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cards: BTreeMap<NodeId, NodeRecord>,
-    /// The sender's current status. Included only in replies, and never by earlier releases.
+    /// The present state of the writer. Only answers have it, and none of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<Status>,
 }
 
-/// Status that a node reports in addition to its record. It changes frequently and is neither persisted nor
-/// relayed.
+/// What a node says of itself besides its record. It changes often, and is neither stored nor passed on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
-    /// The node's replication offset.
+    /// The offset of its stream.
     pub offset: u64,
-    /// Whether the node is loading data. A replica may still be serving its old data.
+    /// Whether it is loading data. A replica may still serve its old ones.
     pub loading: bool,
-    /// The peers that the node considers unresponsive.
+    /// The nodes that it has not heard for too long.
     pub misses: Vec<NodeId>,
 }
 
 impl Letter {
-    /// Creates a message with all records in the roster.
+    /// All that a node knows.
     #[must_use]
     pub fn new(roster: &Roster) -> Self {
         let records = roster.records().clone();
@@ -65,42 +63,42 @@ impl Letter {
         Self { from: roster.me(), digest, cards: records, status: None }
     }
 
-    /// Returns a copy of the message without the records.
+    /// This letter without the records.
     #[must_use]
     pub fn brief(&self) -> Self {
         Self { from: self.from, digest: self.digest.clone(), cards: BTreeMap::new(), status: None }
     }
 
-    /// Serialises the message.
+    /// As it is sent.
     #[must_use]
     pub fn text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
 
-/// A gossip target.
+/// Who is to be asked.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whom {
-    /// A known node.
+    /// A node that is known.
     Node(NodeId),
-    /// Whichever node is at an address given to `CLUSTER MEET`.
+    /// Whoever answers there: a user introduces it (`CLUSTER MEET`).
     Address(String, u16),
 }
 
-/// The result of one gossip exchange.
+/// What came of asking somebody.
 #[derive(Debug)]
 pub struct Heard {
-    /// The target that was contacted.
+    /// Who was asked.
     pub whom: Whom,
-    /// The connection's local address.
+    /// The address of this node that the connection came from.
     pub local: Option<IpAddr>,
-    /// The reply.
+    /// What it answered.
     pub answer: Result<Letter, OutsideError>,
-    /// Sizes of the request and the reply, if a reply was received.
+    /// The sizes of the question and of the answer, if there was one.
     pub bytes: Option<(usize, usize)>,
 }
 
-/// The serialised message in its full and brief forms.
+/// What there is to tell, in both forms.
 #[derive(Debug, Default)]
 struct Texts {
     digest: String,
@@ -108,15 +106,15 @@ struct Texts {
     brief: String,
 }
 
-/// State shared with the gossip threads, which is updated while they sleep.
+/// What all threads tell: it changes while they wait.
 #[derive(Debug, Default)]
 struct Board {
     texts: Mutex<Arc<Texts>>,
-    /// Number of milliseconds subtracted from [`INTERVAL`].
+    /// By how many milliseconds the pause between two questions is shorter than [`INTERVAL`].
     haste_ms: AtomicU64,
 }
 
-/// The gossip threads. When this value is dropped, each thread exits after its current request.
+/// The threads that ask. They end when this is dropped, each after the question that it is at.
 #[derive(Debug, Default)]
 pub struct Exchange {
     board: Arc<Board>,
@@ -124,17 +122,17 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Sets the interval so that each node is contacted at least four times per `timeout`.
+    /// Has each node asked at least four times within this time.
     pub fn pace(&self, timeout: Duration) {
         let haste = INTERVAL.saturating_sub(timeout / 4);
         self.board.haste_ms.store(u64::try_from(haste.as_millis()).unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Replaces the set of targets and the message to send. Each target gets the message in its next
-    /// exchange, or immediately if `urgent` is set. `tell` is called with each result, on the gossip threads.
+    /// Has exactly these nodes told this from now on, each when it is asked next, or all at once if it is `urgent`.
+    /// `tell` is called from the threads with what they answer.
     ///
     /// # Errors
-    /// Fails if a thread cannot be spawned.
+    /// If a thread cannot be started.
     pub fn tell(
         &mut self,
         addresses: BTreeMap<Whom, Address>,
@@ -164,17 +162,17 @@ impl Exchange {
         Ok(())
     }
 
-    /// Triggers an immediate exchange with one node.
+    /// Has one node told at once.
     pub(super) fn hurry(&self, id: NodeId) {
         if let Some((address, thread)) = self.asking.get(&Whom::Node(id)) {
-            _ = thread.send(address.clone()); // a thread exits only when its sender is dropped
+            _ = thread.send(address.clone()); // a thread ends only when it is dropped here
         }
     }
 }
 
 fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Address>, tell: &dyn Fn(Heard)) {
     let mut connection = None;
-    // Digest of the records that the peer is known to have.
+    // What the other side is known to know.
     let mut known = String::new();
     loop {
         let texts = Arc::clone(&board.texts.lock().unwrap_or_else(PoisonError::into_inner));
@@ -198,7 +196,7 @@ fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Addr
             if new != address {
                 (connection, address) = (None, new);
             }
-            next = news.try_recv().ok(); // only the latest address matters
+            next = news.try_recv().ok(); // only the last counts
         }
     }
 }

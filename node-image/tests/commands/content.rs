@@ -1,4 +1,4 @@
-//! A comparable representation of a keyspace's contents, and consistency checks.
+//! Everything that a keyspace holds, in a form that can be compared, and whether it holds together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,21 +10,21 @@ use kv_node::persist::rdb::{Aux, Finisher, Format, RdbWriter};
 
 type Bytes = Vec<u8>;
 
-/// A key's value. Scores are stored as bits to make them comparable, with -0 normalized to 0.
+/// What a key holds. Scores are bits, so that they can be compared; -0 counts as 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     Str(Bytes),
     List(Vec<Bytes>),
     Set(BTreeSet<Bytes>),
-    /// Maps each field to its value and expiry time.
+    /// Each value with the time at which it expires.
     Hash(BTreeMap<Bytes, (Bytes, u64)>),
     ZSet(BTreeMap<Bytes, u64>),
     Stream(Stream),
-    /// The `DUMP` payload.
+    /// As its payload.
     Bloom(Bytes),
 }
 
-/// A stream's contents, excluding the consumers' seen times.
+/// What a stream holds, without the times at which consumers were seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stream {
     marks: Marks,
@@ -32,8 +32,7 @@ pub struct Stream {
     groups: Vec<Group>,
 }
 
-/// A consumer group's name, position and consumers, and each pending entry's owner, delivery time and
-/// delivery count.
+/// Its name, where it stands, and its consumers; of what is pending: whose it is, since when, and how often it was delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     name: Bytes,
@@ -64,8 +63,7 @@ impl From<&value::Stream> for Stream {
 }
 
 impl Content {
-    /// The part of the value that readers see, which excludes a stream's groups and its metadata about
-    /// deleted entries.
+    /// What who reads the value sees of it: not the groups of a stream, nor what is known of entries that are gone.
     pub fn visible(self) -> Self {
         match self {
             Self::Stream(Stream { entries, .. }) => {
@@ -94,7 +92,7 @@ impl From<ValueRef<'_>> for Content {
     }
 }
 
-/// Maps (database, key) to the value and expiry time. Includes expired keys.
+/// By database and key: what it holds, and when it expires. Keys whose time is over are included.
 pub type Contents = BTreeMap<(usize, Bytes), (Content, u64)>;
 
 pub fn contents(keyspace: &Keyspace) -> Contents {
@@ -104,7 +102,7 @@ pub fn contents(keyspace: &Keyspace) -> Contents {
         .collect()
 }
 
-/// A key's value and expiry time in each database.
+/// What a key holds in each database, and when it expires.
 pub fn of_key(keyspace: &Keyspace, key: &[u8]) -> Vec<Option<(Content, u64)>> {
     let entry = |db| keyspace.peek(At { db, now: 0 }, key);
     (0..keyspace.databases())
@@ -112,7 +110,7 @@ pub fn of_key(keyspace: &Keyspace, key: &[u8]) -> Vec<Option<(Content, u64)>> {
         .collect()
 }
 
-/// All entries with their databases, including expired ones.
+/// All entries with their databases, those whose time is over included.
 fn entries(keyspace: &Keyspace) -> impl Iterator<Item = (usize, EntryRef<'_>)> {
     (0..keyspace.databases()).flat_map(move |db| {
         let next = move |slot: u16| keyspace.next_occupied_slot(db, slot).filter(|slot| *slot < SLOT_COUNT);
@@ -132,7 +130,7 @@ pub fn snapshot(keyspace: &Keyspace, aux: &Aux) -> Vec<u8> {
     bytes
 }
 
-/// Panics unless counts, orderings and lookups are consistent with each other.
+/// Panics unless counts, orders and ways to look something up agree with each other.
 pub fn check(keyspace: &Keyspace) {
     for db in 0..keyspace.databases() {
         let all: Vec<_> = entries(keyspace).filter(|(of, _)| *of == db).map(|(_, entry)| entry).collect();
@@ -174,7 +172,7 @@ fn check_stream(stream: &value::Stream) {
     }
 }
 
-/// Checks that a filter contains every added item, even after it grows.
+/// A filter has what is added to it, also when it grows.
 fn check_bloom(mut bloom: Bloom) {
     const MOST: usize = 1 << 20;
     let added: Vec<_> = (0..8).map(|item| [item]).filter(|item| bloom.insert(item, MOST).is_ok()).collect();

@@ -1,7 +1,7 @@
-//! Tests replication to and from real Redis and Valkey servers (*peers*), across link failures and restarts.
+//! Replication with real servers of others, in both directions, through what happens to links and processes.
 //!
-//! `KV_PEER_KEYS` sets the number of keys (default 500), and `KV_PEERS` is a colon-separated list of server
-//! binaries. A failure prints its seed, which `SEED` replays.
+//! `KV_PEER_KEYS` sets how many keys there are (500), `KV_PEERS` names the servers (programs, separated by colons). A failure prints the seed of
+//! the writes; `SEED` replays it.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
@@ -22,7 +22,7 @@ use std::time::Instant;
 use Who::{Ours, Theirs};
 use chain::{Chain, Data, Who};
 
-/// Puts a chain through every kind of disruption under load, comparing the data after each phase.
+/// Everything that can happen to a chain, under load; contents are compared after each part.
 fn matrix(order: &[Who]) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     eprintln!("SEED={seed}");

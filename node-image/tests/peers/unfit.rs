@@ -1,5 +1,4 @@
-//! Tests with peers that have or send unsupported data. The node reports it and stops replicating, without
-//! applying anything partially.
+//! Peers that hold, or send, what a node has no place for: it says so and stops, and takes nothing half.
 
 use crate::servers;
 use crate::support::{Process, Run, until};
@@ -38,7 +37,7 @@ fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
         assert_eq!(get(&replica, "before").as_deref(), Some("1"), "what it held stays readable");
         assert_eq!(get(&replica, "other"), None);
         assert_eq!(replica.info("master_link_status"), "down");
-        // Each attempt costs the master a snapshot, so retries back off.
+        // Each attempt costs the master a snapshot: they get fewer.
         assert!(number(&other, "sync_full") <= 3, "{}", other.info("sync_full"));
         let () = connection.run(&["FLUSHDB"]).unwrap();
         until("it goes on by itself when that is gone", || get(&replica, "other").is_some());
@@ -50,7 +49,7 @@ fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
 #[test]
 fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
     for peer in servers::all() {
-        // The source replicates a renamed command under its new name, which the replica does not know.
+        // It replicates a renamed command by its new name, which nobody else knows.
         let renamed = ["--rename-command", "SETRANGE", "NOVELTY", "--repl-diskless-sync-delay", "0"];
         let source = peer.start(&renamed);
         let () = source.run(&["SET", "a", "1"]).unwrap();
@@ -58,7 +57,7 @@ fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
         let leaf = follow(&replica, &[]);
         until("they are in sync", || get(&replica, "a").is_some() && get(&leaf, "a").is_some());
         let mut connection = source.connect();
-        // The rest of the transaction is not applied either.
+        // Of a transaction nothing is applied either.
         let () = redis::pipe()
             .atomic()
             .cmd("SET")
@@ -74,7 +73,7 @@ fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
         assert!(error.contains("'NOVELTY'") && error.contains("\"events\""), "{error}");
         until("the log names it, too", || replica.log().contains("'NOVELTY'"));
         assert_eq!(get(&replica, "b"), None);
-        // The leaf keeps its data and never receives the command.
+        // The leaf has lost nothing, and is not told either.
         assert_eq!(get(&leaf, "a").as_deref(), Some("1"));
         assert_eq!(number(&leaf, "kv_stream_refused"), 0);
         replica.stop();

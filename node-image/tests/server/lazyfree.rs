@@ -1,4 +1,4 @@
-//! Tests that large values are freed on a background thread, as configured.
+//! Large values are freed on a thread of its own, as the directives say.
 
 use crate::support::{Process, Run, until};
 

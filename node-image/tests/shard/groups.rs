@@ -1,4 +1,4 @@
-//! Tests the node's side of a key group change.
+//! A node's part in a change of key groups.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-// The cluster list, with unhealthy clusters first.
+// All clusters, those that need attention first.
 
 import { entered, h } from "../dom.js";
 import { bytes, compact, count } from "../format.js";
@@ -47,7 +47,7 @@ export function clustersPage(clusters) {
       hasFilter &&
         h("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, on: { input } }),
     ),
-    clusters.length === 0 && empty("No clusters yet. New clusters appear here automatically."),
+    clusters.length === 0 && empty("There is no cluster yet. It shows here as soon as it is created."),
     h(
       "ul.stack.clusters",
       {},

@@ -1,4 +1,4 @@
-//! The `backup` and `backups` commands, which take an on-demand backup and list what can be restored.
+//! `backup` and `backups`: make a backup now, and show what can be restored.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,67 +13,64 @@ use super::show::{Format, columns, size, words};
 use super::{Failure, note, print};
 use crate::engine::{moment, percent};
 
-/// Interval at which `kv-backup` is polled.
+/// How often `kv-backup` is asked.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// How long transient errors are tolerated. `kv-backup` may be restarting, or a shard may be failing over.
+/// For how long a fault is waited out. `kv-backup` may be restarting, or a shard may be changing its master.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Access to a cluster's archiver, `kv-backup`.
+/// The way to the `kv-backup` of one cluster.
 pub(super) trait Archive {
-    /// Fetches the archiver's report.
+    /// Asks it for its report.
     async fn report(&self) -> Result<Report, Failure>;
 
     /// Asks the operator for a backup with this name.
     async fn request(&self, name: &str) -> Result<(), Failure>;
 
-    /// Withdraws a failed request so that it is not retried.
+    /// Takes back a request that has failed, so that it is not tried again.
     async fn withdraw(&self, name: &str) -> Result<(), Failure>;
 }
 
 /// The arguments of `backup`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
+#[group(skip)] // clap would name the group as the subcommand that these are part of.
 pub(super) struct Backup {
     /// Name of the backup. Default: manual-DATE-TIME.
     #[arg(value_name = "BACKUP", value_parser = name)]
     pub backup: Option<String>,
-    /// Output format.
+    /// Form of the output.
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Format,
 }
 
 /// The arguments of `backups`.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
+#[group(skip)] // clap would name the group as the subcommand that these are part of.
 pub(super) struct Backups {
-    /// Output format.
+    /// Form of the output.
     #[arg(short, long, value_enum, default_value = "table")]
     output: Format,
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
-    let rule = "a name must consist of at most 253 letters, digits, '-', '.' and '_', and start with a letter or \
-         digit";
+    let rule = "a name has up to 253 letters, digits, '-', '.' and '_', and begins with a letter or digit";
     if is_name(text) { Ok(text.to_owned()) } else { Err(rule) }
 }
 
-/// Returns an error unless `kv-backup` is archiving the cluster.
+/// Fails unless a cluster has a `kv-backup` that keeps backups.
 pub(super) fn check_archived(cluster: &crate::crd::KvCluster) -> Result<(), Failure> {
     if cluster.spec.added::<crate::crd::Backup>().is_none() {
-        return Err("backups are not configured for this cluster: set spec.backup.store".into());
+        return Err("the cluster has no backups: name a store in spec.backup.store".into());
     }
     match crate::provider::backup::BackupWork::of(cluster) {
         None => Err(super::IS_HIBERNATED.into()),
-        Some(work) if work.backup.is_none() => {
-            Err("backups are not available until the restore has finished".into())
-        }
+        Some(work) if work.backup.is_none() => Err("backups begin when the restore is finished".into()),
         Some(_) => Ok(()),
     }
 }
 
 impl Backup {
-    /// Requests a backup, shows its progress, and prints the result when it completes.
+    /// Has a backup made, shows its progress, and prints it when it is complete.
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (known, _) = contents(archive).await?;
         let name = self.name(&known.backups, Timestamp::now())?;
@@ -82,17 +79,17 @@ impl Backup {
             Ok(backup) => self.print(&backup),
             Err(why) => {
                 archive.withdraw(&name).await?;
-                Err(format!("backup {name} failed: {why}").into())
+                Err(format!("backup {name} has failed: {why}").into())
             }
         }
     }
 
-    /// Returns an unused backup name, so that an older backup cannot be mistaken for the new one.
+    /// A name that no backup has. An older backup must not pass for the new one.
     fn name(&self, known: &[Manifest], now: Timestamp) -> Result<String, Failure> {
         let find = |name: &str| known.iter().find(|backup| backup.name == name);
         if let Some(name) = &self.backup {
             let taken =
-                |old: &Manifest| format!("backup {name} already exists (taken at {})", moment(old.time_ms));
+                |old: &Manifest| format!("there is a backup {name} already, of {}", moment(old.time_ms));
             return find(name).map_or_else(|| Ok(name.clone()), |old| Err(taken(old).into()));
         }
         Ok(unused_name(known, now))
@@ -114,7 +111,7 @@ impl Backup {
     }
 }
 
-/// Generates a timestamp-based name that none of the `known` backups uses.
+/// A name by the time, which none of these backups has.
 pub(super) fn unused_name(known: &[Manifest], now: Timestamp) -> String {
     let first = format!("manual-{}", now.strftime("%Y%m%d-%H%M%S"));
     let further = (2..=known.len() + 1).map(|number| format!("{first}-{number}"));
@@ -122,7 +119,7 @@ pub(super) fn unused_name(known: &[Manifest], now: Timestamp) -> String {
     std::iter::once(first.clone()).chain(further).find(is_unused).unwrap_or_default()
 }
 
-/// Waits for a backup to complete. Fails if the backup stays blocked for [`PATIENCE`].
+/// Waits until a backup is complete. Fails if it is hindered for [`PATIENCE`].
 async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Failure> {
     let (mut deadline, mut told) = (Instant::now() + PATIENCE, String::new());
     loop {
@@ -137,15 +134,14 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
                 }
                 let progress = report.running.as_ref().map(|(running, progress)| match running == name {
                     true => format!("backup {name}: {} %", percent(*progress)),
-                    false => format!("backup {name} is waiting for backup {running}"),
+                    false => format!("backup {name} waits for backup {running}"),
                 });
                 if let Some(progress) = progress.as_ref().filter(|progress| **progress != told) {
                     note(progress);
                     told.clone_from(progress);
                 }
-                fault(&report).or_else(|| {
-                    progress.is_none().then(|| "it has not started; is an operator running?".into())
-                })
+                fault(&report)
+                    .or_else(|| progress.is_none().then(|| "it has not begun; does an operator run?".into()))
             }
             Err(why) => Some(why),
         };
@@ -158,12 +154,12 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
     }
 }
 
-/// Returns the problem that is blocking backups, if any.
+/// What keeps backups from being made.
 fn fault(report: &Report) -> Option<Failure> {
     crate::engine::hindrance(report).map(|problem| problem.message.clone().into())
 }
 
-/// Returns the store's contents and the report they came from. Waits if `kv-backup` is still starting.
+/// What the store has, and the report that says so. Waits for a `kv-backup` that starts.
 async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -183,7 +179,7 @@ async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure>
 }
 
 impl Backups {
-    /// Prints the backups and the recovery window.
+    /// Prints the backups, and the times that can be restored.
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (contents, report) = contents(archive).await?;
         report.problems.values().for_each(|problem| note(&format!("Warning: {}", problem.message)));
@@ -204,7 +200,7 @@ fn described(backup: &Manifest) -> Value {
     json!({ "name": name, "time": time(*time_ms), "shards": shards, "keys": keys, "bytes": bytes })
 }
 
-/// Returns the backups and the recovery window in machine-readable form.
+/// The backups and the span that can be restored, for programs.
 pub(super) fn listed(contents: &Contents) -> Value {
     let gaps =
         contents.gaps.iter().map(|(from, until)| json!({ "from": time(*from), "until": time(*until) }));
@@ -223,7 +219,7 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
     };
     let head = words(&["NAME", "TIME", "SHARDS", "KEYS", "SIZE"]);
     let mut lines = match contents.backups.is_empty() {
-        true => vec!["There are no backups yet.".to_owned()],
+        true => vec!["There is no backup yet.".to_owned()],
         false => columns(&std::iter::once(head).chain(contents.backups.iter().map(row)).collect::<Vec<_>>()),
     };
     let span =
@@ -235,10 +231,10 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
     let running = report
         .running
         .iter()
-        .map(|(name, done)| format!("Backup {name} is in progress: {} %", percent(*done)));
+        .map(|(name, done)| format!("Backup {name} is being made: {} %", percent(*done)));
     let drill = report.drill.iter().map(|drill| match &drill.problem {
-        None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
-        Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),
+        None => format!("The drill of {} has passed, with {} keys", time(drill.time_ms), drill.keys),
+        Some(problem) => format!("The drill of {} has failed: {}", time(drill.time_ms), problem.message),
     });
     let remarks: Vec<_> = span.into_iter().chain(gaps).chain(running).chain(drill).collect();
     lines.extend((!remarks.is_empty()).then(String::new));
@@ -268,11 +264,11 @@ mod tests {
         assert_eq!(name(None, &[made("manual-19700101-000000")]).unwrap(), "manual-19700101-000000-2");
         assert_eq!(
             name(Some("a"), &[made("a")]).unwrap_err(),
-            "backup a already exists (taken at 1970-01-01T00:00:01.5Z)"
+            "there is a backup a already, of 1970-01-01T00:00:01.5Z"
         );
     }
 
-    /// A store that rejects writes. Holds the pending backup requests.
+    /// A store that refuses, and the requests that stand.
     #[derive(Default)]
     struct Full(Mutex<Vec<String>>);
 
@@ -298,7 +294,7 @@ mod tests {
     async fn a_backup_that_keeps_failing_is_given_up_with_its_cause() {
         let (store, backup) = (Full::default(), Backup { backup: Some("a".into()), output: Format::Table });
         let error = backup.run(&store).await.unwrap_err();
-        assert_eq!(error.to_string(), "backup a failed: the store is full");
+        assert_eq!(error.to_string(), "backup a has failed: the store is full");
         assert!(store.0.lock().unwrap().is_empty());
     }
 }

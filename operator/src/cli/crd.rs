@@ -10,13 +10,13 @@ use crate::crd;
 /// Print the CustomResourceDefinition as YAML.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Resource whose definition is printed.
+    /// Whose definition.
     #[arg(value_enum, default_value = "kvclusters", conflicts_with = "reference")]
     resource: Resource,
-    /// Print the definition as a Helm chart template.
+    /// Print it as a template of the Helm chart.
     #[arg(long)]
     template: bool,
-    /// Print a Markdown reference of all fields instead.
+    /// Print a page of all fields in Markdown instead.
     #[arg(long, conflicts_with = "template")]
     reference: bool,
 }
@@ -30,7 +30,7 @@ enum Resource {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// Fails if the definition cannot be serialized as YAML.
+/// If the definition cannot be written as YAML.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let definition = match args.resource {
         Resource::Kvclusters => crd::definition(),

@@ -1,5 +1,4 @@
-//! The operator's JSON log format. Every line about a cluster has `namespace` and `cluster` fields,
-//! regardless of where it is logged.
+//! The operator's log as JSON. Each line about a cluster has the fields `namespace` and `cluster`, wherever it is written.
 
 use std::fmt;
 
@@ -9,7 +8,7 @@ use tracing_subscriber::fmt::format::{Format, Json, JsonFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Fields that a log line inherits from its enclosing spans.
+/// The fields that a line takes from the spans around it.
 const INHERITED: [&str; 2] = ["namespace", "cluster"];
 
 /// Writes an event as one flat JSON object.

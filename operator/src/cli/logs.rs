@@ -1,4 +1,4 @@
-//! The `logs` command, which merges node, proxy and operator logs by timestamp.
+//! `logs`: the logs of nodes, proxies and operators, merged by time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
@@ -13,47 +13,46 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::reach::{Line, Log, Mark, Reach, Subject, Window};
 use super::{Failure, note};
 
-/// Maximum total number of lines merged in memory.
+/// How many lines are merged in memory, of all logs together.
 const MOST_LINES: usize = 1_000_000;
 
-/// Number of logs read concurrently.
+/// How many logs are read at a time.
 pub(super) const AT_ONCE: usize = 16;
 
-/// Timeout for opening a log and for reading each line. The kubelet on an unreachable Kubernetes node never
-/// responds.
+/// How long a log may take to begin, and to bring its next line. The kubelet of a lost machine never answers.
 const LINE_WITHIN: Duration = Duration::from_secs(15);
 
-/// How long new lines are buffered so that they can be printed in timestamp order.
+/// For how long new lines are gathered, to be printed in the order of their times.
 const GATHER: Duration = Duration::from_millis(200);
 
-/// The arguments of `logs`.
+/// How much of the logs is shown.
 #[derive(Debug, clap::Args)]
-#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
+#[group(skip)] // clap would name the group as the subcommand that these are part of.
 pub(super) struct Logs {
-    /// Show only this node or proxy, such as shop-0-1.
+    /// Only this node or proxy, such as shop-0-1.
     node: Option<String>,
-    /// Stream new lines as they are written, including those from restarted or new nodes.
+    /// Go on with what is written from now on, also by nodes that restart or are new.
     #[arg(short, long)]
     follow: bool,
-    /// Show only this many lines from the end.
+    /// Show the last lines only.
     #[arg(long, value_name = "LINES")]
     tail: Option<usize>,
-    /// Show only lines newer than this duration, such as 30s, 10m or 2h.
+    /// Show only what is younger than this, such as 30s, 10m or 2h.
     #[arg(long, value_name = "DURATION", value_parser = age)]
     since: Option<SignedDuration>,
 }
 
 fn age(text: &str) -> Result<SignedDuration, &'static str> {
     let age = text.parse::<SignedDuration>().ok().filter(|age| age.is_positive());
-    age.ok_or("expected a duration such as 30s, 10m or 2h")
+    age.ok_or("a duration is such as 30s, 10m or 2h")
 }
 
-/// Which logs are shown if no node is specified.
+/// Which logs are shown, unless a node is named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
     All,
     Operators,
-    /// Logs from the previous container instances.
+    /// Those of the containers before the present ones.
     #[cfg(feature = "kubernetes")]
     Previous,
 }
@@ -64,7 +63,7 @@ impl Choice {
     }
 }
 
-/// The tail of a log.
+/// The end of a log.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     pub lines: VecDeque<Line>,
@@ -75,14 +74,14 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Reads a whole log, filters it through `keep`, and retains the last `most` lines.
+    /// Reads a log to its end, and keeps the last `most` of the lines that `keep` returns.
     pub async fn read(
         reach: &impl Reach,
         log: &Log,
         (window, most): (Window, usize),
         mut keep: impl FnMut(Line) -> Option<Line>,
     ) -> Result<Self, Failure> {
-        let late = |_| format!("no response within {} s", LINE_WITHIN.as_secs());
+        let late = |_| format!("no answer in {} s", LINE_WITHIN.as_secs());
         let mut lines = timeout(LINE_WITHIN, reach.read(log, window)).await.map_err(late)??;
         let mut backlog = Self::default();
         while let Some(line) = timeout(LINE_WITHIN, lines.next()).await.map_err(late)?.transpose()? {
@@ -103,14 +102,14 @@ struct Reader<'a, R> {
     node: Option<&'a str>,
     choice: Choice,
     window: Window,
-    /// Position of the last line read, keyed by log name.
+    /// The last line of each log, by its name.
     marks: BTreeMap<String, Mark>,
-    /// Width of the name prefix on each line.
+    /// The width of the names in front of the lines.
     width: usize,
 }
 
 impl Logs {
-    /// Prints the logs. The exit code is 1 if a node or proxy log cannot be read.
+    /// Prints the logs. The exit code is 1 if that of a node or proxy cannot be read.
     pub(super) async fn run(&self, reach: &impl Reach, choice: Choice) -> Result<ExitCode, Failure> {
         let since = self.since.map(|age| Timestamp::now().saturating_sub(age)).transpose()?;
         let window = Window { since, previous: choice.is_previous(), ..Window::default() };
@@ -134,7 +133,7 @@ impl Logs {
 }
 
 impl<R: Reach> Reader<'_, R> {
-    /// Returns the selected logs, plus the error if the operator logs could not be listed.
+    /// The chosen logs, and why those of the operators are not among them.
     async fn logs(&self) -> Result<(Vec<Log>, Option<Failure>), Failure> {
         if self.node.is_none() && self.choice == Choice::Operators {
             return Ok((self.reach.operator_logs().await?, None));
@@ -143,7 +142,7 @@ impl<R: Reach> Reader<'_, R> {
         if let Some(node) = self.node {
             let names: Vec<_> = logs.iter().map(|log| log.name.as_str()).collect();
             if !names.contains(&node) {
-                return Err(format!("there is no node {node}; available: {}", names.join(", ")).into());
+                return Err(format!("there is no node {node}; there are: {}", names.join(", ")).into());
             }
             logs.retain(|log| log.name == node);
         } else {
@@ -156,8 +155,7 @@ impl<R: Reach> Reader<'_, R> {
         Ok((logs, hidden))
     }
 
-    /// Formats a line for display. Returns `None` if it is too old, or is an operator line that is not about
-    /// this cluster.
+    /// The line as it is shown; `None` if it is too old, or an operator's line on something else.
     fn shown(&self, log: &Log, line: Line) -> Option<Line> {
         if self.window.since.is_some_and(|since| line.mark.time < since) {
             return None;
@@ -171,16 +169,15 @@ impl<R: Reach> Reader<'_, R> {
 
     async fn print_backlog(&mut self, tail: Option<usize>) -> Result<ExitCode, Failure> {
         let (logs, hidden) = self.logs().await?;
-        hidden.iter().for_each(|why| note(&format!("note: operator logs are not shown: {why}")));
+        hidden.iter().for_each(|why| note(&format!("note: the operator's lines are not shown: {why}")));
         if logs.is_empty() {
-            let why =
-                if self.window.previous { "no container has restarted" } else { "there are no logs yet" };
+            let why = if self.window.previous { "no container has restarted" } else { "there is no log yet" };
             note(&format!("note: {why}"));
         }
         let most = tail.unwrap_or(usize::MAX).min(MOST_LINES / logs.len().max(1));
         let this = &*self;
         let read = logs.iter().map(|log| {
-            // Request at least one line, to find out where the log ends.
+            // One line at least, to know where the log ends.
             let window = Window { tail: (!log.is_operator).then_some(most + 1), ..this.window };
             Backlog::read(this.reach, log, (window, most), move |line| this.shown(log, line))
         });
@@ -210,7 +207,7 @@ impl<R: Reach> Reader<'_, R> {
         Ok(code)
     }
 
-    /// Prints new lines indefinitely. If a log stream ends, it is reopened after its last line.
+    /// Prints new lines, forever. A log that ends is asked for again, from its last line on.
     async fn follow(&mut self) -> Result<ExitCode, Failure> {
         let (mut feeds, mut open) = (SelectAll::new(), BTreeSet::new());
         let (mut look_at, mut trouble) = (Instant::now(), None);
@@ -230,7 +227,7 @@ impl<R: Reach> Reader<'_, R> {
                         let lines =
                             reach.read(&log, window).await.unwrap_or_else(|_| stream::empty().boxed());
                         let lines = lines.map(Result::ok).chain(stream::iter([None]));
-                        // `None` marks the end of the stream.
+                        // `None` ends it.
                         lines
                             .scan(true, |goes_on, line| {
                                 std::future::ready(std::mem::replace(goes_on, line.is_some()).then_some(line))
@@ -271,7 +268,7 @@ impl<R: Reach> Reader<'_, R> {
     }
 }
 
-/// Returns the prefix for a log's lines.
+/// What stands in front of the lines of a log.
 fn label(log: &Log) -> String {
     if log.is_operator { "operator".to_owned() } else { log.name.clone() }
 }

@@ -1,7 +1,6 @@
-//! The command-line interface, with one file per subcommand. Only arguments, output and exit codes belong
-//! here.
+//! The command line: one file for each subcommand. Only arguments, output and exit codes belong here.
 
-// The print macros panic on a closed pipe, for example with `| head`.
+// These macros panic if nobody reads the output any more, as behind `| head`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 use std::io::{self, Write};
@@ -48,7 +47,7 @@ mod switchover;
 #[derive(Debug, Parser)]
 #[command(name = "kv-operator", version = kv_core::commit::version())]
 pub struct Cli {
-    /// The subcommand to run.
+    /// What to do.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -56,7 +55,7 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the operator, which reconciles the KvClusters in a Kubernetes cluster.
+    /// Run the operator: reconcile the KvClusters of a Kubernetes cluster.
     #[cfg(feature = "kubernetes")]
     Run(run::Args),
     /// Print the CustomResourceDefinition as YAML.
@@ -65,17 +64,17 @@ pub enum Command {
     /// Show what would be done for a KvCluster, without doing it.
     #[cfg(feature = "kubernetes")]
     Plan(plan::Args),
-    /// Run a cluster as local processes, without Kubernetes.
+    /// Run a cluster as processes of this machine, without Kubernetes.
     Local(local::Args),
 }
 
-/// Error for subcommands that need running nodes.
+/// Why a subcommand that needs nodes is refused.
 const IS_HIBERNATED: &str = "the cluster is Hibernated; set spec.state to Running first";
 
 /// Why a subcommand failed. The text tells the user what failed, and what to do.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs the selected subcommand. The exit code is 1 on failure.
+/// Runs the chosen subcommand. After a failure, the exit code is 1.
 pub async fn run(cli: Cli) -> ExitCode {
     outcome(match cli.command {
         #[cfg(feature = "kubernetes")]
@@ -88,7 +87,8 @@ pub async fn run(cli: Cli) -> ExitCode {
     })
 }
 
-/// Prints one or more lines. Ignores a broken pipe, but returns other write errors, such as a full disk.
+/// Prints one or more lines. If nobody reads the output any more, that is no failure.
+/// Fails if the output cannot be written for another reason, such as a full disk.
 fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()) {
@@ -97,7 +97,7 @@ fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// Reads a KvCluster manifest from a file, or from standard input for `-`. Warns about keys without a value.
+/// The text of a file with a KvCluster, or of standard input for `-`. Warns of keys that have no value.
 fn read_manifest(file: &std::path::Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.as_os_str() == "-" {
@@ -112,11 +112,11 @@ fn read_manifest(file: &std::path::Path) -> io::Result<String> {
 
 /// Prints a line to stderr.
 fn note(text: &str) {
-    // There is nowhere to report a failure to write to stderr.
+    // If stderr cannot be written either, there is no other place for the note.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Converts a result to an exit code. Prints an error and its causes to stderr.
+/// The exit code for a result. Prints a failure to stderr, with its causes.
 pub fn outcome(outcome: Result<ExitCode, Failure>) -> ExitCode {
     outcome.unwrap_or_else(|failure| {
         let mut text = failure.to_string();

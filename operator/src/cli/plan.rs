@@ -1,5 +1,5 @@
-//! `kv-operator plan`, a dry run that shows what the operator would do for a KvCluster. It uses the same code
-//! as `run`, but stops before writing anything.
+//! `kv-operator plan`: shows what the operator would do for a KvCluster, without doing it. It runs the same code as
+//! `run`, up to the writes.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -35,25 +35,25 @@ use crate::provider::kubernetes::{explain, is_limited, names, secrets, view};
 /// Show what would be done.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// KvCluster manifest in YAML or JSON, or - for standard input.
+    /// The KvCluster, in YAML or JSON; - for standard input.
     #[arg(short, long)]
     file: PathBuf,
-    /// Namespace to use if the manifest does not specify one.
+    /// Namespace, if the file names none.
     #[arg(short, long)]
     namespace: Option<String>,
-    /// Output format.
+    /// Form of the output.
     #[arg(short, long, value_enum, default_value = "text")]
     output: Format,
-    /// Node image to use if the KvCluster does not specify one.
+    /// Image of nodes if the KvCluster names none.
     #[arg(long, default_value = concat!("kvcluster/node:", env!("CARGO_PKG_VERSION")), env = "KV_NODE_IMAGE")]
     node_image: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Format {
-    /// Human-readable text.
+    /// For people.
     Text,
-    /// Machine-readable JSON.
+    /// For programs.
     Json,
 }
 
@@ -65,17 +65,17 @@ struct Preview {
     name: String,
     /// Whether the KvCluster exists.
     exists: bool,
-    /// Changes to Kubernetes objects, in order.
+    /// Writes of objects, in order.
     changes: Vec<String>,
-    /// The next step for each shard.
+    /// The next step of every shard.
     shards: Vec<ShardPreview>,
-    /// Why `spec.keyGroups` is not in effect yet, or would be rejected.
+    /// Why `spec.keyGroups` is not in force yet, or would be refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_groups: Option<String>,
-    /// Work that is deferred by a pause, hibernation, update windows or lost volumes.
+    /// What a pause, a hibernation, the update windows or lost volumes hold back.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     waits: Vec<String>,
-    /// Nodes that did not respond. The plan might differ if their reports were available.
+    /// Nodes that did not answer. With their reports, the plan might be another one.
     silent: Vec<String>,
 }
 
@@ -91,13 +91,13 @@ struct ShardPreview {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// Returns a user-facing description of the failure.
+/// What failed, in words for the user.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let written =
         super::read_manifest(&args.file).map_err(|error| format!("{}: {error}", args.file.display()))?;
     let mut object = crd::read(&written)?;
     let client =
-        Client::try_default().await.map_err(|error| format!("cannot connect to Kubernetes: {error}"))?;
+        Client::try_default().await.map_err(|error| format!("no connection to Kubernetes: {error}"))?;
     let namespace = object
         .namespace()
         .or_else(|| args.namespace.clone())
@@ -113,7 +113,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Uses a server-side dry run to validate the object, including transition rules, and to fill in defaults.
+/// Has the API server check the object, with all rules about changes, and fill in the defaults.
 async fn dry_run(client: &Client, namespace: &str, object: &KvCluster) -> Result<(bool, KvCluster), Failure> {
     let api: Api<KvCluster> = Api::namespaced(client.clone(), namespace);
     let name = object.name_any();
@@ -127,7 +127,7 @@ async fn dry_run(client: &Client, namespace: &str, object: &KvCluster) -> Result
     let params = PatchParams::apply("kv-operator-plan").force().dry_run();
     let mut checked =
         api.patch(&name, &params, &Patch::Apply(wanted)).await.map_err(|error| explain(&error))?;
-    // As with `kubectl apply`, fields that are missing from the file are removed.
+    // As with `kubectl apply`, fields that the file lacks are removed.
     checked.spec = object.spec.clone();
     Ok((live.is_some(), checked))
 }
@@ -250,7 +250,7 @@ fn text(preview: &Preview) -> String {
         let what = match (shard.step, &shard.message) {
             ("Do", Some(message)) => format!("next step: {message}"),
             (_, Some(message)) => message.clone(),
-            _ => "matches the spec".into(),
+            _ => "as specified".into(),
         };
         let _ = writeln!(text, "  shard {}: {what}", shard.index);
     }
@@ -263,8 +263,7 @@ fn text(preview: &Preview) -> String {
     if !preview.silent.is_empty() {
         let _ = writeln!(
             text,
-            "  unreachable: {} (run this command where the pods are reachable, such as in the operator's \
-             pod)",
+            "  not asked: {} (run this where pods can be reached, as in the operator's pod)",
             preview.silent.join(", ")
         );
     }

@@ -1,5 +1,4 @@
-//! The interface through which `cli`, `logs` and `report` access a Kubernetes or local cluster. It does not
-//! require a running operator.
+//! What `cli`, `logs` and `report` need of a cluster, on Kubernetes as in a folder. None of it needs an operator that runs.
 
 use std::io;
 use std::time::Duration;
@@ -13,66 +12,65 @@ use crate::crd::KvCluster;
 use crate::gameday::Stream;
 use crate::provider::SecretValues;
 
-/// Access to a cluster's nodes, logs and objects.
+/// The way to the nodes, logs and objects of one cluster.
 pub(super) trait Reach {
-    /// Interval for discovering new logs in follow mode.
+    /// How often a reader that follows the logs looks for new ones.
     const LOOK_AGAIN: Duration;
 
     /// Name of the cluster.
     fn name(&self) -> &str;
 
-    /// The Secret that holds the `default` user's password if the spec does not name one. `None` if the user
-    /// has no password in that case.
+    /// The Secret with the password of the user `default` if the spec names none; `None` if that user then needs no password.
     fn generated_secret(&self) -> Option<String>;
 
-    /// Returns the KvCluster with its latest status.
+    /// The KvCluster with its last status.
     async fn cluster(&self) -> Result<KvCluster, Failure>;
 
-    /// Returns the reasons why the status may be stale.
+    /// Why that status may not be the present one.
     async fn caveats(&self) -> Vec<String>;
 
-    /// Returns the KvCluster as stored, even if this release cannot deserialize it.
+    /// The KvCluster as it is stored, even if this release cannot read it.
     async fn manifest(&self) -> Result<Value, Failure>;
 
-    /// Returns the cluster's related objects, or a read error, for each kind. Never includes Secrets.
+    /// Further objects that describe the cluster, by their kind, or why they cannot be read. No Secret is among them.
     async fn objects(&self) -> Vec<(&'static str, Result<Value, Failure>)>;
 
-    /// Reads a Secret, or returns `None` if it does not exist.
+    /// A Secret; `None` if there is none of this name.
     async fn secret(&self, name: &str) -> Result<Option<SecretValues>, Failure>;
 
-    /// Returns the operator and proxy passwords, skipping any that cannot be read.
+    /// The passwords of the operator and the proxies, as far as they can be read.
     async fn own_passwords(&self) -> Vec<Vec<u8>>;
 
-    /// Returns the running nodes, with the last known masters first.
+    /// The nodes that run. Those that were last known as masters come first.
     async fn nodes(&self) -> Result<Vec<Node>, Failure>;
 
-    /// Connects to a node's client port. `PermissionDenied` means that retrying is pointless.
+    /// Connects to a node's port for clients. `PermissionDenied` means that another attempt is of no use.
     async fn open(&self, node: &Node) -> io::Result<Stream>;
 
-    /// Lists the node and proxy logs.
+    /// The logs of the nodes and the proxies.
     async fn logs(&self) -> Result<Vec<Log>, Failure>;
 
-    /// Lists the operator logs.
+    /// The logs of the operators.
     async fn operator_logs(&self) -> Result<Vec<Log>, Failure>;
 
-    /// Streams the lines of a log.
+    /// The lines of a log.
     async fn read(&self, log: &Log, window: Window) -> Result<Lines, Failure>;
 
-    /// Returns the subject of an operator log line, and the line in human-readable form.
+    /// What a line of an operator's log is about, and its text for people.
     fn operator_line(&self, line: &str) -> (Subject, String);
 }
 
-/// A running node.
+/// A node that runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Node {
     pub name: String,
-    /// The node's IP addresses. Empty if the port alone identifies the node.
+    /// Its IP addresses; none if the port alone tells nodes apart.
     pub ips: Vec<String>,
     pub port: u16,
 }
 
 impl Node {
-    /// Whether `host` and `port`, as reported by other nodes, refer to this node.
+    /// Whether other nodes mean this one by a host and a port.
     pub fn is_at(&self, host: &str, port: u16) -> bool {
         let is_named = host.split('.').next() == Some(&self.name);
         port == self.port && (self.ips.is_empty() || is_named || self.ips.iter().any(|ip| ip == host))
@@ -87,44 +85,44 @@ pub(super) struct Log {
     /// Namespace and container of the pod.
     pub container: Option<(String, String)>,
     pub is_operator: bool,
-    /// Whether there is a log from a previous container instance.
+    /// Whether an earlier container has left a log.
     pub has_previous: bool,
 }
 
-/// The part of a log to read. Lines outside it may also be returned.
+/// Which part of a log is read. Lines outside of it may come, too.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Window {
     pub since: Option<Timestamp>,
-    /// Number of lines to read from the end.
-    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "local logs are read in full"))]
+    /// So many lines from the end.
+    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code, reason = "a local log is read whole"))]
     pub tail: Option<usize>,
-    /// Whether to read the log of the previous container instance.
+    /// The log of the container before the present one.
     pub previous: bool,
-    /// Whether to wait for new lines. The stream may still end, in which case the caller reopens it.
+    /// Whether to wait for new lines. The lines may end all the same, and are then asked for again.
     pub follow: bool,
-    /// The last line already read. Only later lines are returned.
+    /// The last line that the reader has. Neither it nor an earlier one comes again.
     pub after: Option<Mark>,
 }
 
-/// The position of a line in its log.
+/// The place of a line in its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub time: Timestamp,
-    /// Byte offset of the end of the line, if the log is a file.
+    /// Where the line ends, if the log is a file.
     pub offset: u64,
 }
 
-/// A log line, without its line terminator.
+/// A line of a log, without its line break.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     pub mark: Mark,
     pub text: String,
 }
 
-/// A stream of log lines, oldest first.
+/// The lines of a log, the oldest first.
 pub(super) type Lines = BoxStream<'static, io::Result<Line>>;
 
-/// What an operator log line is about.
+/// What a line of an operator is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     ThisCluster,

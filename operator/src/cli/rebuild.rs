@@ -1,6 +1,5 @@
-//! `kubectl kv rebuild` and `kv-operator local rebuild`, which replace a node's volume with an empty one.
-//! They switch over if the node is a master, send the request to the operator, and wait until the node is in
-//! sync.
+//! Gives one node an empty volume, for `kubectl kv rebuild` and `kv-operator local rebuild`: has a master switch over, asks the
+//! operator, and waits until the node is in sync.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,25 +13,25 @@ use super::{Failure, print};
 use crate::crd::{self, KvCluster, NodeHealth, NodeStatus, ShardStatus};
 use crate::rebuild::{self, REFUSED, Refusal};
 
-/// The arguments of `rebuild`.
+/// A node that is to get an empty volume.
 #[derive(Debug, Parser)]
-#[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
+#[group(skip)] // clap would name the group as the subcommand that these are part of.
 pub(super) struct Rebuild {
     /// Name of the node, such as shop-0-1.
     pub node: String,
-    /// Seconds to wait for the node to be in sync. The resync continues after a timeout.
+    /// Seconds to wait until the node is in sync. It goes on copying after that.
     #[arg(long, default_value_t = 600)]
     timeout: u32,
 }
 
-/// Status polling interval.
+/// How often to look at the status.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Timeout for the switchover, and for the operator to pick up the request.
+/// How long a switchover may take, and the operator to take the request.
 const PROMPT: Duration = Duration::from_secs(30);
 
 impl Rebuild {
-    /// Rebuilds the node. Fails if the shard cannot safely lose the node, or on timeout.
+    /// Fails if the shard cannot do without the node, or if it takes too long.
     pub(super) async fn run(&self, place: &(impl Annotated + Place)) -> Result<ExitCode, Failure> {
         let mut cluster = place.read().await?;
         let (index, old_id) = {
@@ -43,7 +42,7 @@ impl Rebuild {
         if let Some(other) =
             value(&cluster, &name).filter(|other| !other.starts_with(REFUSED) && *other != self.node)
         {
-            return Err(self.refused(&format!("a rebuild of {other} in the same shard is still pending")));
+            return Err(self.refused(&format!("{other} of the same shard is to be rebuilt first")));
         }
         if shards(&cluster).any(|shard| shard.master.as_ref() == Some(&self.node)) {
             Switchover::to_any(index, PROMPT).run(place).await?;
@@ -64,7 +63,7 @@ impl Rebuild {
             .find_map(|shard| Some((shard, shard.nodes.iter().find(|node| node.name == self.node)?)))
     }
 
-    /// Checks the request against the status. The operator repeats this check with the nodes' reports.
+    /// Checks by the status what the operator checks again by the nodes' reports.
     fn check<'a>(&self, cluster: &'a KvCluster) -> Result<(&'a ShardStatus, &'a NodeStatus), Failure> {
         if cluster.status.as_ref().is_some_and(crd::KvClusterStatus::is_hibernated) {
             return Err(self.refused(&super::IS_HIBERNATED));
@@ -76,11 +75,10 @@ impl Rebuild {
     }
 
     fn refused(&self, why: &impl std::fmt::Display) -> Failure {
-        format!("cannot rebuild {}: {why}", self.node).into()
+        format!("{} is not rebuilt: {why}", self.node).into()
     }
 
-    /// Waits for the request in the annotation `name` to complete, which is when the node has a new ID and is
-    /// in sync.
+    /// Waits until the request in the annotation `name` is carried out: a node with another id is in sync.
     async fn wait(
         &self,
         place: &impl Annotated,
@@ -99,23 +97,22 @@ impl Rebuild {
             if request == Some(node.as_str()) {
                 if began.elapsed() > PROMPT {
                     place.annotate(name, None).await?;
-                    return Err(self.refused(&format!(
-                        "the operator did not pick up the request in time: {}",
-                        why(&cluster)
-                    )));
+                    return Err(
+                        self.refused(&format!("the request was not taken in time: {}", why(&cluster)))
+                    );
                 }
             } else if self
                 .find(&cluster)
                 .is_some_and(|(_, now)| now.id != old_id && now.state == NodeHealth::Ready)
             {
-                print(&format!("{node} is rebuilt and in sync"))?;
+                print(&format!("{node} is rebuilt, and in sync"))?;
                 return Ok(ExitCode::SUCCESS);
             } else if began.elapsed() > timeout {
                 return Err(
                     format!("{node} is not in sync after {} s: {}", self.timeout, why(&cluster)).into()
                 );
             } else if !std::mem::replace(&mut is_taken, true) {
-                print(&format!("{node} is getting an empty volume and will resync from its master"))?;
+                print(&format!("{node} gets an empty volume, and copies its master"))?;
             }
             sleep(PERIOD).await;
         }

@@ -1,4 +1,4 @@
-//! The `KvBackup` resource: a request for an on-demand backup, and its status.
+//! The `KvBackup` resource: the request for one backup, and what has become of it.
 
 use kube::CustomResource;
 use schemars::JsonSchema;
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::schema;
 use crate::object::{Condition, Time};
 
-/// Condition type that is true once the backup is in the store.
+/// The type of the condition that is true once the backup is in the store.
 pub(crate) const COMPLETE: &str = "Complete";
 
-/// Condition type that is true if the backup has failed permanently.
+/// The type of the condition that is true if the backup will never be made.
 pub(crate) const FAILED: &str = "Failed";
 
-/// The requested backup.
+/// The wanted backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, CustomResource)]
 #[kube(
     group = "kvcluster.io",
@@ -23,9 +23,8 @@ pub(crate) const FAILED: &str = "Failed";
     shortname = "kvb",
     namespaced,
     status = "KvBackupStatus",
-    doc = "An on-demand backup of a KvCluster. The backup is saved in the cluster's spec.backup.store under \
-         this object's name. It is kept until the retention policy deletes it, even if this object is \
-         deleted.",
+    doc = "One backup of a KvCluster. It has the name of this object in the store of spec.backup, and stays there until retention \
+           deletes it, even if this object is deleted.",
     printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
     printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Progress", type_ = "string", json_path = ".status.progress"),
@@ -41,7 +40,7 @@ pub(crate) const FAILED: &str = "Failed";
     )
 )]
 pub(crate) struct KvBackupSpec {
-    /// Name of a KvCluster in the same namespace. The cluster must have spec.backup set.
+    /// The name of a KvCluster in the same namespace. It needs spec.backup.
     #[schemars(length(max = 40), regex(pattern = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"))]
     #[schemars(extend("x-kubernetes-validations" = [
         { "rule": "self == oldSelf", "message": "spec.cluster cannot be changed: create another KvBackup" },
@@ -49,38 +48,36 @@ pub(crate) struct KvBackupSpec {
     pub cluster: String,
 }
 
-/// Observed state of the backup.
+/// What has become of the request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct KvBackupStatus {
-    /// Pending: the cluster cannot accept the request yet. Running: the backup is in progress, and is retried
-    /// after a failure. Completed: the backup can be restored. Expired: the backup is no longer in the store.
-    /// Failed: the backup will not be taken.
+    /// Pending: the cluster cannot take the request yet. Running: the backup is being made, and is tried again after a failure.
+    /// Completed: it can be restored. Expired: the store no longer has it. Failed: it will not be made.
     pub phase: Phase,
 
-    /// Snapshot upload progress, such as `40%`.
+    /// How much of the snapshots is in the store, such as `40%`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
 
-    /// The backed-up cluster as `NAME/UID`, for use in spec.restore.cluster.
+    /// Whose backup it is, as `NAME/UID`: the value for spec.restore.cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
 
-    /// The point in time that the backup captures.
+    /// The moment that the backup holds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::optional_time")]
     pub time: Option<Time>,
 
-    /// Number of keys in the backup.
+    /// The number of its keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
 
-    /// Total size of the snapshots before compression, in bytes.
+    /// The size of its snapshots before compression.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
 
-    /// Complete: the backup has been taken. Until then, the message says what it is waiting for. Failed: the
-    /// backup will not be taken.
+    /// Complete: the backup was made; until then, the message says what it waits for. Failed: it will not be made.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     #[schemars(schema_with = "schema::conditions")]

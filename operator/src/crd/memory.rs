@@ -1,16 +1,14 @@
-//! Derives the default `maxmemory` from the container's memory limit, and checks whether the data fits within
-//! a lower limit.
+//! The default of `maxmemory`, from the memory limit of the container, and whether the data fit a lower limit.
 
 use kv_core::plan::Problem;
 
 use super::{KvClusterSpec, Resources, bytes};
 
-/// Percentage of the limit available for data, client buffers and the replication backlog. The rest covers
-/// fragmentation, writes during a snapshot, and the binary itself.
+/// The percentage of the limit that is left to data, clients and the replication backlog. The rest is for
+/// fragmentation, for changes while a snapshot is written, and for the program itself.
 const SHARE: u64 = 80;
 
-/// Once a rollout of a lower limit has started, it continues up to this percentage. The hysteresis prevents
-/// flapping when the data size is near the threshold.
+/// An update to a lower limit that has begun goes on up to this percentage. Otherwise data at the edge would turn it back and forth.
 const SHARE_ONCE_BEGUN: u64 = 90;
 
 const MI: u64 = 1 << 20;
@@ -25,13 +23,13 @@ fn kilobytes(resources: Option<&Resources>, share: u64) -> Option<u64> {
     Some(limit(resources)? / 1024 / 100 * share)
 }
 
-/// Whether `maxmemory` is derived from the memory limit because the spec does not set it.
+/// Whether `maxmemory` follows from the memory limit, because the spec does not set it.
 pub(crate) fn is_derived(spec: &KvClusterSpec) -> bool {
     !spec.config.keys().any(|name| name.eq_ignore_ascii_case("maxmemory"))
 }
 
-/// The default `maxmemory`, or `None` without a memory limit. It is below the limit, so that nodes reject
-/// writes or evict keys instead of being OOM-killed.
+/// The `maxmemory` of nodes whose spec has none. It is lower than the memory limit: so nodes refuse writes, or evict
+/// keys, before Kubernetes kills them. `None` without a limit.
 pub(crate) fn maxmemory(resources: Option<&Resources>) -> Option<String> {
     kilobytes(resources, SHARE).filter(|kilobytes| *kilobytes > 0).map(|kilobytes| format!("{kilobytes}kb"))
 }
@@ -41,19 +39,18 @@ pub(crate) fn fits(resources: Option<&Resources>, used: u64) -> bool {
     kilobytes(resources, SHARE).is_none_or(|room| used / 1024 <= room)
 }
 
-/// Whether `one` has a lower memory limit than `other`.
+/// Whether the first resources have a lower memory limit than the others.
 pub(crate) fn is_lower(one: Option<&Resources>, other: Option<&Resources>) -> bool {
     limit(one).unwrap_or(u64::MAX) < limit(other).unwrap_or(u64::MAX)
 }
 
-/// The resources with the highest memory limit. An unset limit ranks highest.
+/// The resources with the highest memory limit, or with none.
 #[cfg(feature = "kubernetes")]
 pub(crate) fn highest(all: impl Iterator<Item = Option<Resources>>) -> Option<Option<Resources>> {
     all.max_by_key(|resources| limit(resources.as_ref()).unwrap_or(u64::MAX))
 }
 
-/// Returns a problem if nodes must keep their `present` resources because `used` bytes of data do not fit
-/// within the lower limit in `wanted`.
+/// Why nodes keep their `present` resources: the `wanted` ones have a lower limit, which `used` bytes of data do not fit.
 pub(crate) fn refusal(
     wanted: Option<&Resources>,
     present: Option<&Resources>,

@@ -1,43 +1,42 @@
-//! `status.moves`: slot migrations between shards.
+//! `status.moves`: slots that move from one shard to another.
 
 use kv_core::plan::{self, MoveState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A slot migration that is in progress or has recently finished.
+/// Slots that move together, or have just moved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MoveStatus {
     /// The slots, as ranges.
     pub slots: Vec<String>,
 
-    /// Index of the source shard.
+    /// Index of the shard that the slots leave.
     pub from: u16,
 
-    /// Index of the target shard.
+    /// Index of the shard that gets the slots.
     pub to: u16,
 
-    /// Current phase of the migration.
+    /// The present step of the move.
     pub state: MoveState,
 
     /// Bytes of keys and values that have been sent.
     #[serde(default)]
     pub bytes: u64,
 
-    /// Total bytes of keys and values when the migration started.
+    /// Bytes of keys and values when the move began.
     #[serde(default)]
     pub total_bytes: u64,
 
-    /// Average transfer rate since the migration started, in bytes per second. Omitted if unknown.
+    /// Average rate since the move began, in bytes per second; absent while it is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 
-    /// Estimated time remaining, such as `12s`. Omitted if unknown or if the migration has finished.
+    /// The estimated time until the move is over, such as `12s`; absent while it is not known, and after the move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_left: Option<String>,
 
-    /// Longest time that writes to these slots were paused, such as `12ms`. Omitted until the migration has
-    /// finished.
+    /// The longest time that writes to these slots had to wait, such as `12ms`; absent until the move is over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `spec.updates`: maintenance windows for rolling updates.
+//! `spec.updates`: when pods may be replaced for an update.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const MOST_WINDOWS: usize = 16;
 const SHORTEST: Duration = Duration::from_secs(60);
 const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The value of `spec.updates`.
+/// The value of the field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Updates {
     #[serde(default)]
@@ -31,15 +31,15 @@ struct Window {
     time_zone: String,
 }
 
-/// Whether updates are allowed at a given time.
+/// Whether updates may go on at some moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Windows {
     /// The spec has no windows.
     #[default]
     Always,
-    /// A window is open until at least this time.
+    /// A window is open, until this time at least.
     Open(Timestamp),
-    /// The next window opens at this time, or never if `None`.
+    /// No window is open until this time; `None` if no further one begins.
     Closed(Option<Zoned>),
 }
 
@@ -48,7 +48,7 @@ impl Windows {
         matches!(self, Self::Closed(_))
     }
 
-    /// The next time at which this state may change.
+    /// When the answer may be another one.
     pub(crate) fn until(&self) -> Option<Timestamp> {
         match self {
             Self::Always => None,
@@ -59,7 +59,7 @@ impl Windows {
 }
 
 impl Updates {
-    /// Whether a window is open at `now`. The spec must be valid.
+    /// Whether a window of a valid spec is open at this time.
     pub(crate) fn at(&self, now: Timestamp) -> Windows {
         if self.windows.is_empty() {
             return Windows::Always;
@@ -77,7 +77,7 @@ impl Updates {
 }
 
 impl Window {
-    /// Returns the start and end of the first occurrence that ends after `now`.
+    /// The start and the end of that window.
     fn first_that_ends_after(&self, now: Timestamp) -> Option<(Zoned, Timestamp)> {
         let length = duration(&self.duration)?;
         let start = Schedule::new(&self.start, &self.time_zone).ok()?.after(now.checked_sub(length).ok()?)?;
@@ -95,11 +95,10 @@ impl Added for Updates {
 
     fn schema() -> Value {
         let start = schedule::cron_schema(
-            "When the window opens, as a five-field cron expression. For example, `0 3 * * 6` is Saturday \
-             at 03:00.",
+            "When the window opens, in the five fields of cron: `0 3 * * 6` is Saturday at 03:00.",
         );
         let duration = json!({
-            "description": "How long the window stays open, from 1m to 168h.",
+            "description": "For how long the window stays open, from 1m to 168h.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
             "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
@@ -110,13 +109,11 @@ impl Added for Updates {
         });
         let zone = schedule::zone_schema("start");
         json!({
-            "description": "Controls when rolling updates of nodes and proxies may run.",
+            "description": "When nodes and proxies are replaced for an update.",
             "type": "object",
             "properties": { "windows": {
-                "description": "Maintenance windows during which pods may be replaced after a spec change or an \
-                     operator upgrade. Failovers, drains, repairs and requested restarts never wait for a \
-                     window. The UpToDate condition shows the next window. If unset, updates may run at \
-                     any time.",
+                "description": "The times in which pods are replaced for a change of the spec or an upgrade of the operator. Failovers, \
+                    drains, repairs and requested restarts never wait. The condition UpToDate names the next window. Absent: at any time.",
                 "type": "array",
                 "maxItems": MOST_WINDOWS,
                 "items": {
@@ -177,7 +174,7 @@ mod tests {
             (&both, "2027-01-01T12:00:00Z", "closed until 2027-01-01T23:00:00Z"),
             (&both, "2027-01-02T00:30:00Z", "open until 2027-01-02T02:30:00Z"),
             (&both, "2027-01-02T02:15:00Z", "open until 2027-01-02T04:00:00Z"),
-            // Daylight saving time skips 02:30 in March and repeats it in October.
+            // The clock skips 02:30, and later shows it twice.
             (night, "2027-03-28T00:00:00Z", "closed until 2027-03-28T01:00:00Z"),
             (night, "2027-10-31T00:45:00Z", "open until 2027-10-31T01:30:00Z"),
             (night, "2027-10-31T01:45:00Z", "closed until 2027-11-01T01:30:00Z"),

@@ -1,4 +1,4 @@
-//! `spec.auth` and `spec.users`: authentication and ACL users.
+//! `spec.auth` and `spec.users`: who can log in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,28 +12,27 @@ use super::duration::duration;
 use super::validate::Findings;
 use super::{KvCluster, KvClusterSpec, SecretRef, schema};
 
-/// The default Secret key for a password.
+/// The key of a password in its Secret, unless the spec names another one.
 const PASSWORD_KEY: &str = "password";
 
-/// ACL rules of the `default` user, unless the spec overrides them.
+/// What the user `default` may do, unless the spec says something else.
 const EVERYTHING: &str = "~* &* +@all";
 
-/// Prefixes of ACL rules that contain a password or its hash.
+/// The beginnings of rules that contain a password or its hash.
 const PASSWORD_RULES: [char; 4] = ['>', '<', '#', '!'];
 
-/// Client authentication.
+/// How clients log in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Auth {
-    /// A Secret in the same namespace whose `password` key holds the `default` user's password. If unset, the
-    /// operator generates the `NAME-auth` Secret. When the password changes, all nodes accept the new one
+    /// A Secret in the same namespace with the password of the user `default` in its key `password`. Absent: the Secret
+    /// `NAME-auth`, which the operator generates. If the password in the Secret changes, all nodes accept the new one
     /// within seconds, without a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
 
-    /// How long an old password stays valid after it is replaced in its Secret, up to 720h. This gives
-    /// applications time to pick up the new password. Applies to all users in the spec. `0s` revokes old
-    /// passwords immediately.
+    /// How long a password stays valid after it was replaced in its Secret, up to 720h: applications may get the new one
+    /// late. This holds for all users of the spec. `0s` ends replaced passwords at once.
     #[schemars(
         length(max = schema::MAX_DURATION),
         regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
@@ -51,14 +50,13 @@ impl Default for Auth {
     }
 }
 
-/// An ACL user that is defined on all nodes.
+/// A user that can log in to all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [
     {
         "rule": "!(self.name in ['kv-operator', 'kv-replica'])",
-        "message": "spec.users[].name must not be kv-operator or kv-replica: these names are reserved for the \
-             operator and the nodes",
+        "message": "spec.users[].name must not be kv-operator or kv-replica: the operator and the nodes log in with these names",
     },
     {
         "rule": "self.name != 'default' || size(self.passwordsFrom) == 0",
@@ -66,18 +64,16 @@ impl Default for Auth {
     },
     {
         "rule": "self.name == 'default' || size(self.passwordsFrom) > 0 || self.rules.matches('(^|\\\\s)(off|nopass|resetpass)(\\\\s|$)')",
-        "message": "spec.users[].passwordsFrom must name a Secret, unless the rules include nopass, off, or \
-             resetpass (for client certificate authentication)",
+        "message": "spec.users[].passwordsFrom must name a Secret, unless the rules have nopass, off, or resetpass for a user of client certificates",
     },
 ]))]
 pub struct User {
-    /// Name of the user. An entry named `default` replaces the default user's rules, which otherwise allow
-    /// everything.
+    /// Name of the user. For the user `default`, the rules here replace the usual ones, which allow everything.
     #[schemars(length(min = 1, max = 128), regex(pattern = r"^\S+$"))]
     pub name: String,
 
-    /// The user's permissions in ACL SETUSER syntax, such as `~app:* +@all -@dangerous`. The user is enabled
-    /// unless the rules include `off`. Passwords are not allowed here.
+    /// What the user may do, in the words of ACL SETUSER, such as `~app:* +@all -@dangerous`. The user can log in unless
+    /// `off` is among the words. Passwords are not accepted here.
     #[serde(default)]
     #[schemars(
         length(max = 4096),
@@ -88,14 +84,14 @@ pub struct User {
     )]
     pub rules: String,
 
-    /// Secrets that hold the user's passwords. Up to two passwords can be valid at the same time, for example
-    /// during a rotation.
+    /// Where the user's passwords are. Two of them are valid at the same time, for instance while applications move from
+    /// one to the other.
     #[serde(default)]
     #[schemars(length(max = 2))]
     pub passwords_from: Vec<PasswordSource>,
 }
 
-/// The source of a password.
+/// Where a password is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PasswordSource {
@@ -117,46 +113,44 @@ pub struct SecretKeyRef {
     pub key: String,
 }
 
-/// The users and passwords that a cluster's spec defines.
+/// Who can log in to a cluster, as its spec says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// The users in the spec, plus the `default` user.
+    /// The users of the spec, and the user `default`.
     pub users: Vec<AccessUser>,
     /// How long a replaced password stays valid, in milliseconds.
     pub grace_ms: u64,
-    /// A version that changes whenever the caller notices a Secret change. Secrets are also reread
-    /// periodically.
+    /// Differs after each change of a Secret that the caller has noticed. Secrets are also read again from time to time.
     pub secrets: String,
 }
 
-/// A user defined by the spec.
+/// A user of a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessUser {
-    /// The spec field that defines the user.
+    /// The field of the spec that describes the user.
     pub field: String,
     /// Name of the user.
     pub name: String,
-    /// ACL rules, excluding passwords.
+    /// Its rules without passwords.
     pub rules: String,
-    /// Where the user's passwords are stored.
+    /// Where its passwords are.
     pub passwords: Vec<PasswordPlace>,
 }
 
-/// The location of a password, and the spec field that references it.
+/// Where a password is, and which field says so.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordPlace {
     /// Name of the Secret.
     pub secret: String,
-    /// Key within the Secret.
+    /// The key in it.
     pub key: String,
-    /// The spec field that references the Secret. `None` for a generated Secret, which the operator recreates
-    /// if it is missing.
+    /// The field of the spec that names the Secret; `None` for the Secret that the operator generates, and creates again if
+    /// it is missing.
     pub field: Option<String>,
 }
 
 impl KvClusterSpec {
-    /// Whether the spec sets rules for the `default` user. If so, a new node must reject that user until it
-    /// has received them.
+    /// Whether the spec has rules for the user `default`. A new node must not let this user in before it knows them.
     #[must_use]
     pub fn restricts_default(&self) -> bool {
         self.users.iter().any(|user| user.name == DEFAULT)
@@ -170,8 +164,8 @@ impl KvClusterSpec {
 }
 
 impl KvCluster {
-    /// Returns the cluster's users. `generated` is the Secret for the `default` user's password if the spec
-    /// names none. If there is neither, that user needs no password.
+    /// Who can log in. `generated` is the Secret with the password of the user `default` if the spec names none; without
+    /// either, this user needs no password.
     #[must_use]
     pub fn access(&self, generated: Option<String>) -> Access {
         let named = self.spec.password_secret().map(|name| (name.to_owned(), Some("spec.auth.secretRef")));
@@ -220,7 +214,7 @@ impl Findings {
             self.duration("spec.auth.gracePeriod", &auth.grace_period, bounds, "up to 720h, such as 1h");
         }
         self.require(spec.users.len() <= MOST_USERS, "spec.users", || {
-            format!("must have at most {MOST_USERS} entries, not {}", spec.users.len())
+            format!("must be at most {MOST_USERS}, not {}", spec.users.len())
         });
         let mut names = BTreeSet::new();
         for (index, user) in spec.users.iter().enumerate() {
@@ -231,24 +225,22 @@ impl Findings {
                 format!("must have 1 to 128 characters, and no space, not {name:?}")
             });
             self.require(![USER, REPLICATION_USER].contains(&name.as_str()), &field("name"), || {
-                format!("must not be {name}: this name is reserved for the operator and the nodes")
+                format!("must not be {name}: the operator and the nodes log in with such names")
             });
-            self.require(names.insert(name), &field("name"), || format!("duplicate user name {name:?}"));
-            // The message must not quote the rule, which contains the password.
+            self.require(names.insert(name), &field("name"), || format!("there is another user {name:?}"));
+            // The text must not repeat the rule, which has the password.
             let has_password = rules.split_whitespace().any(|rule| rule.starts_with(PASSWORD_RULES));
             self.require(rules.len() <= 4096 && !has_password, &field("rules"), || {
                 "must have at most 4096 characters, and no passwords: put them into a Secret, and name it in passwordsFrom"
                     .to_owned()
             });
             self.require(passwords_from.len() <= 2, &field("passwordsFrom"), || {
-                format!("must have at most 2 entries, not {}", passwords_from.len())
+                format!("must be at most 2, not {}", passwords_from.len())
             });
             let needs_none = name == DEFAULT
                 || rules.split_whitespace().any(|rule| ["off", "nopass", "resetpass"].contains(&rule));
             self.require(needs_none || !passwords_from.is_empty(), &field("passwordsFrom"), || {
-                "must name a Secret, unless the rules include nopass, off, or resetpass (for client \
-                 certificate authentication)"
-                    .to_owned()
+                "must name a Secret, unless the rules have nopass, off, or resetpass for a user of client certificates".to_owned()
             });
             self.require(name != DEFAULT || passwords_from.is_empty(), &field("passwordsFrom"), || {
                 "must be empty for the user default, whose password is in spec.auth.secretRef".to_owned()

@@ -1,9 +1,9 @@
-//! Reports a provider's findings that are not failures: why nodes are slow to start, and warnings about a
-//! valid spec.
+//! Reports what a provider knows beside problems: why nodes that are starting take long, and advice on a spec that
+//! works.
 
 use kv_core::plan::{ClusterStatus, ConditionKind, Problem};
 
-/// Adds the causes of delays to the Progressing and Ready conditions. Delays do not make a cluster Degraded.
+/// Adds the causes of delays to the conditions Progressing and Ready. They do not make a cluster Degraded.
 pub(super) fn explain(status: &mut ClusterStatus, waits: &[Problem]) {
     let Some(first) = waits.first() else { return };
     let waits = waits.iter().map(|wait| wait.message.as_str()).collect::<Vec<_>>().join("; ");
@@ -17,12 +17,12 @@ pub(super) fn explain(status: &mut ClusterStatus, waits: &[Problem]) {
     }
 }
 
-/// The most recently reported advice.
+/// The advice that users were last given.
 #[derive(Debug, Default)]
 pub(super) struct Advice(Vec<Problem>);
 
 impl Advice {
-    /// Records the current advice and returns the new entries.
+    /// Takes the present advice, and returns the part that is new.
     pub fn news(&mut self, advice: Vec<Problem>) -> Vec<Problem> {
         let before = std::mem::replace(&mut self.0, advice);
         self.0.iter().filter(|one| !before.contains(one)).cloned().collect()

@@ -1,4 +1,4 @@
-//! Selects the `spec.config` directives that can change at runtime, and reports those that have no effect.
+//! The directives of `spec.config`: those that a running node can change, and those without effect.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,7 @@ pub struct LiveConfig {
     pub digest: String,
 }
 
-/// Selects the directives that can change at runtime, and adds the source credentials and the slot migration
-/// rate limit.
+/// Picks the directives that a running node can change. Adds the login at a source, and the rate of slot moves.
 pub(crate) fn live(
     config: &BTreeMap<String, String>,
     move_rate: Option<u64>,
@@ -36,7 +35,7 @@ pub(crate) fn live(
     LiveConfig { text, digest }
 }
 
-/// Converts source credentials to directives.
+/// The login at a source, as directives.
 fn given(login: &Login) -> impl Iterator<Item = (String, String)> {
     let (certificate, key) = login.certificate.clone().unzip();
     let all = [
@@ -49,19 +48,17 @@ fn given(login: &Login) -> impl Iterator<Item = (String, String)> {
     all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)))
 }
 
-/// The no-op directives that were last reported.
+/// The directives without effect that users were last told of.
 #[derive(Debug, Default)]
 pub struct Idle(Vec<&'static str>);
 
 impl Idle {
-    /// Returns a message listing the no-op directives in `config`, if the list has changed.
+    /// A message about the directives without effect in `config`, if they have changed.
     pub fn news(&mut self, config: &BTreeMap<String, String>) -> Option<String> {
         let idle = without_effect(config);
         let news = idle != self.0 && !idle.is_empty();
         self.0 = idle;
-        news.then(|| {
-            format!("these directives in spec.config are accepted but have no effect: {}", self.0.join(", "))
-        })
+        news.then(|| format!("in spec.config, accepted without effect: {}", self.0.join(", ")))
     }
 }
 

@@ -1,6 +1,5 @@
-//! The notification webhook, which posts warnings, failovers and switchovers to a URL as JSON. A single task
-//! with a bounded queue serves all clusters, so a hung receiver never blocks an engine. Notifications are
-//! dropped when the queue is full.
+//! A notification hook: posts warnings and changes of master to a URL as JSON. One task with a bounded queue serves all
+//! clusters. So a receiver that hangs delays nothing, and loses notifications when the queue is full.
 
 use std::time::Duration;
 
@@ -18,22 +17,22 @@ use crate::crd::Receipt;
 /// The size of the queue.
 const WAITING: usize = 256;
 
-/// Timeout for each attempt.
+/// The time limit of one attempt.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Delays before the second, third and fourth attempts.
+/// The pauses before the second, third and fourth attempt.
 const PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(5)];
 
-/// Why a webhook URL cannot be used.
+/// Why nothing can be posted to a URL.
 #[derive(Debug, thiserror::Error)]
 pub enum BadHook {
-    /// The string is not an http or https URL with a host.
+    /// The text is no URL, or none of http or https with a host.
     #[error(
-        "the notification URL must be an http or https URL with a host, such as https://alerts.example/kv"
+        "the URL for notifications must be one of http or https with a host, such as https://alerts.example/kv"
     )]
     Url,
-    /// The HTTP client could not be created.
-    #[error("cannot create an HTTP client for the notification URL: {0}")]
+    /// The HTTP client could not be made.
+    #[error("no client for the URL for notifications: {0}")]
     Client(#[from] Box<kube::Error>),
 }
 
@@ -61,10 +60,10 @@ struct Notification {
 pub struct Hook(Sender<Notification>);
 
 impl Hook {
-    /// Starts the task that posts to `url`. The URL may contain a secret, so it is never logged.
+    /// Posts to `url` from now on. The URL may contain a secret, so it is never logged.
     ///
     /// # Errors
-    /// If the URL is invalid or the HTTP client cannot be created.
+    /// If the URL cannot be posted to.
     pub fn start(url: &str) -> Result<Self, BadHook> {
         let url: Uri = url.trim().parse().map_err(|_| BadHook::Url)?;
         let is_http = matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
@@ -72,15 +71,14 @@ impl Hook {
         let base = Uri::builder().scheme(url.scheme_str().unwrap_or("https"));
         let base = base.authority(url.authority().map_or("", |authority| authority.as_str()));
         let base = base.path_and_query("/").build().map_err(|_| BadHook::Url)?;
-        // The Kubernetes client is already a dependency, and supports HTTP as well as TLS with the system's
-        // CAs.
+        // The client of the API server is there anyway. It speaks HTTP, and TLS with the certificates of the system.
         let client = Client::try_from(Config::new(base)).map_err(Box::new)?;
         let (sender, receiver) = mpsc::channel(WAITING);
         tokio::spawn(post_all(client, path, receiver));
         Ok(Self(sender))
     }
 
-    /// Queues an event if it is a warning or reports a new master. Never blocks.
+    /// Posts an event, if it is about something that went wrong, or a change of master. Never waits.
     pub fn tell(&self, namespace: &str, cluster: &str, event: &Event) {
         if !event.warning && event.receipt.is_none() {
             return;
@@ -96,7 +94,7 @@ impl Hook {
             receipt: event.receipt.clone(),
         };
         if self.0.try_send(notification).is_err() {
-            tracing::warn!(namespace, cluster, reason = %event.reason, "a notification was dropped: the queue is full");
+            tracing::warn!(namespace, cluster, reason = %event.reason, "a notification was dropped: too many wait to be posted");
         }
     }
 }
@@ -116,7 +114,7 @@ async fn post_all(client: Client, path: String, mut waiting: Receiver<Notificati
     }
 }
 
-/// Makes one delivery attempt. Only the response status is checked.
+/// One attempt. What the receiver answers matters only as far as it took it.
 async fn post(client: &Client, path: &str, body: &[u8]) -> Result<(), String> {
     let request = Request::post(path)
         .header(header::CONTENT_TYPE, "application/json")
@@ -153,7 +151,7 @@ mod tests {
         let tries = Arc::new(AtomicUsize::new(0));
         let router = Router::new().fallback(async move |uri: Uri, body: Bytes| {
             told.send((uri.to_string(), serde_json::from_slice::<Value>(&body).unwrap())).unwrap();
-            // The first attempt fails.
+            // The first attempt is not taken.
             if tries.fetch_add(1, Ordering::SeqCst) == 0 {
                 StatusCode::BAD_GATEWAY
             } else {

@@ -1,16 +1,15 @@
-//! Stub notification webhook for builds without the `kubernetes` feature, which provides the HTTP client.
+//! The notification hook of a program that was built without Kubernetes, whose client posts notifications.
 
 use super::Event;
 
-/// This build does not support notifications.
+/// There is none.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this binary was built without the kubernetes feature and cannot post notifications: build it with \
-     `make build`"
+    "this program was built without the feature kubernetes, and posts no notifications: build it with `make build`"
 )]
 pub struct BadHook;
 
-/// Placeholder for the webhook. Cannot be constructed.
+/// Where notifications would go.
 #[derive(Clone, Debug)]
 pub enum Hook {}
 

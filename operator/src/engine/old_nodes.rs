@@ -1,5 +1,4 @@
-//! Reports features that nodes of the first release do not support. `spec.image` can pin that release
-//! indefinitely.
+//! What nodes of the first release cannot do. `spec.image` may keep them for any time.
 
 use kv_core::plan::Observed;
 
@@ -12,14 +11,13 @@ use crate::provider::Provider;
 pub(super) struct WithoutTls(Option<String>);
 
 impl WithoutTls {
-    /// Returns why `spec.tls` cannot be applied. Keeps the previous result while no node is reporting, for
-    /// example during a restart.
+    /// Why `spec.tls` cannot be applied. While no node has reported, as during a restart, the last answer stays.
     pub fn look(&mut self, observed: &Observed) -> Option<String> {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
         let reports =
             nodes.filter_map(|node| node.report.as_ref()).filter(|report| report.uid == observed.uid);
         if reports.clone().next().is_some() {
-            // TLS was added in the same release as the user table.
+            // TLS came with the table of users.
             self.0 = reports
                 .filter(|report| report.users_digest.is_none())
                 .map(|report| report.name.clone())
@@ -30,7 +28,7 @@ impl WithoutTls {
     }
 }
 
-/// Returns a problem if any of these nodes rejects the current password. They read it only at startup.
+/// The problem if one of these nodes, which read the password only at their start, refuses the present one.
 pub(super) async fn refused_password<P: Provider>(
     provider: &P,
     access: &Access,

@@ -1,5 +1,4 @@
-//! Handles user requests to rebuild a node from an empty volume, provided that current reports show its shard
-//! can spare the node.
+//! Gives nodes empty volumes when users ask for it, if the present reports show that their shards can do without them.
 
 use std::sync::Arc;
 
@@ -11,8 +10,7 @@ use super::jobs::{Done, Job, JobError};
 use crate::provider::{Provider, of_shards};
 use crate::rebuild::{self, REFUSED, Refusal};
 
-/// Whether a node's volume may be wiped now. Returns `None` while the shard's master or membership is
-/// changing.
+/// Whether a node may lose its volume now; `None` while its shard changes its master or its members.
 fn verdict(
     spec: &ClusterSpec,
     plan: &ShardPlan,
@@ -61,7 +59,7 @@ impl<P: Provider + 'static> Engine<P> {
     }
 }
 
-/// Consumes the request before acting, so that one request can never delete two volumes.
+/// Takes the request before it acts, so that no request deletes two volumes.
 async fn carry_out<P: Provider>(
     provider: Arc<P>,
     index: u16,
@@ -78,7 +76,7 @@ async fn carry_out<P: Provider>(
         return Ok(Done::Told {
             warning: true,
             reason: "RebuildRefused",
-            message: format!("cannot rebuild {node}: {why}"),
+            message: format!("{node} is not rebuilt: {why}"),
         });
     }
     if let Err(error) = provider.wipe(&node).await {
@@ -88,7 +86,6 @@ async fn carry_out<P: Provider>(
             .map_err(JobError::Provider)?;
         return Err(JobError::Provider(error));
     }
-    let message =
-        format!("rebuilding {node} as requested: it gets an empty volume and resyncs from its master");
+    let message = format!("{node} gets an empty volume, as a user asked, and copies its master");
     Ok(Done::Told { warning: false, reason: "Rebuilding", message })
 }

@@ -10,23 +10,23 @@ use super::combined::{SHARDABLE, is_shardable};
 use super::lifecycle::condition_type;
 use crate::crd::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
 
-/// Maximum number of active slot migrations shown in the status.
+/// How many present slot moves the status shows.
 const SHOWN_MOVES: usize = 10;
 
-/// Reason of the Degraded condition if the latest spec is invalid.
+/// The reason of the condition Degraded if the newest spec is not valid.
 pub const INVALID_SPEC: &str = "InvalidSpec";
 
-/// Reason of the Degraded condition if the spec has fields unknown to this release.
+/// The reason of the condition Degraded if the spec has fields that this release does not know.
 pub(crate) const UNKNOWN_FIELDS: &str = "UnknownFields";
 
-/// Reason of the Degraded condition if an older CRD has pruned spec fields.
+/// The reason of the condition Degraded if an older CRD has dropped fields of the spec.
 pub(crate) const FIELDS_LOST: &str = "FieldsLost";
 
-/// Condition type for a latest spec that is invalid and must be corrected.
+/// The condition that the newest spec is not valid, and waits for a correction.
 pub const STALLED: &str = "Stalled";
 
-/// Builds the status of a KvCluster. Unchanged conditions keep their last transition time from `before`, the
-/// previous status.
+/// The status of a KvCluster. `before` is the previous one: conditions that still hold keep the time of their last
+/// transition.
 #[must_use]
 pub fn resource_status(
     cluster: &KvCluster,
@@ -67,7 +67,7 @@ pub fn resource_status(
     }
 }
 
-/// Fills in the last known master, slots and roles of a shard if none of its nodes has responded.
+/// Gives a shard of which no node has answered its last known master, slots and roles.
 fn recall(shard: &mut ShardStatus, known: &[ShardStatus]) {
     if shard.master.is_some() || shard.nodes.iter().any(|node| node.id.is_some()) {
         return;
@@ -105,11 +105,11 @@ fn condition(
     }
 }
 
-/// The Stalled condition, if the latest spec needs correcting. It makes Flux, Helm and other kstatus users
-/// stop waiting.
+/// The condition Stalled, if the newest spec needs a correction. Flux, Helm and other tools that use kstatus then stop
+/// waiting for the change.
 ///
-/// These tools read conditions only if `status.observedGeneration` matches the object's generation, so the
-/// status must report the latest one. Every other condition still reports the generation that it describes.
+/// These tools read conditions only if `status.observedGeneration` is the generation of the object, so the status must
+/// name the newest one. Each other condition still names the generation that it is about.
 fn stalled(
     cluster: &KvCluster,
     conditions: &[Condition],

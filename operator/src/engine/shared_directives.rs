@@ -1,6 +1,5 @@
-//! Propagates directives that clients have set through a proxy. Whenever the engine sends a node the spec's
-//! directives, it also collects that node's client-set directives and passes them on to the other nodes. A
-//! new engine recovers them from the nodes.
+//! The directives that clients have set through a proxy. The engine takes them from a node whenever it sends that node the directives
+//! of the spec, and hands them to the others. A new engine learns everything from the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +9,12 @@ use kv_core::id::NodeId;
 use super::client::{ClientError, Request};
 use super::prober::NodeHandle;
 
-/// The engine's view of the client-set directives.
+/// What the engine knows of these directives.
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    /// The merged directives that all nodes should have.
+    /// What all nodes should have.
     all: SharedDirectives,
-    /// Each node's last reported directives, or `None` if its release does not support them.
+    /// What each node had when it was last asked; `None` if its release keeps none.
     of_nodes: BTreeMap<NodeId, Option<SharedDirectives>>,
 }
 
@@ -30,21 +29,20 @@ impl Known {
         self.of_nodes.retain(|id, _| nodes.contains(id));
     }
 
-    /// Marks a node's directives as unknown until the next successful exchange.
+    /// Forgets what a node has, until an exchange with it succeeds.
     pub fn doubt(&mut self, node: NodeId) {
         self.of_nodes.remove(&node);
     }
 
-    /// Records and merges a node's directives.
+    /// Takes in what a node has.
     pub fn take(&mut self, node: NodeId, has: Option<SharedDirectives>) {
         self.all.merge(has.clone().unwrap_or_default());
         self.of_nodes.insert(node, has);
     }
 
-    /// Sends a node the spec's directives, then the client-set ones, and returns the node's merged set.
+    /// Sends a node the directives of the spec, and then those of clients. Gives what the node has then.
     ///
-    /// This order ensures that no change is missed, because any later change makes the node stop reporting
-    /// the digest of `config`.
+    /// In this order no change is missed: after a later one, the node no longer reports the digest of `config`.
     pub fn exchange(
         &self,
         node: NodeHandle,
@@ -52,7 +50,7 @@ impl Known {
     ) -> impl Future<Output = Result<Option<SharedDirectives>, ClientError>> + use<> {
         let all = self.all.clone();
         async move {
-            // Send the client-set directives even if the node rejects the spec's.
+            // A node that refuses the directives of the spec still gets those of clients.
             let configured = match node.call(&Request::Config(config)).await {
                 Err(error) if !matches!(error, ClientError::Protocol { .. }) => return Err(error),
                 outcome => outcome,

@@ -1,6 +1,5 @@
-//! Synchronizes a cluster's ACL users. Each node stores a user table. The engine merges differing tables,
-//! applies the spec, and sends the result to the nodes that lack it. It needs no persistent state, because a
-//! new engine recovers everything from the nodes.
+//! The users of a cluster. Each node keeps a table of them. The engine merges the tables that differ, adds what the spec says, and hands
+//! the result to the nodes that lack it. So it needs no memory of its own: a new engine learns everything from the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,24 +21,22 @@ use super::{Engine, Wanted, old_nodes};
 use crate::crd::{Access, PROXY_USER, PasswordPlace};
 use crate::provider::{Provider, SecretValues};
 
-/// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
-/// select them by.
+/// How often the Secrets are read. Those of users are not watched: they have no label to select them by.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Number of concurrent Secret reads.
+/// How many Secrets are read at a time.
 const READERS: usize = 8;
 
-/// The engine's view of the users.
+/// What the engine knows of the users.
 pub(super) struct Users {
     /// The table that all nodes should have, and its digest.
     table: Table,
     digest: String,
-    /// The spec's users at the time the table was built.
+    /// What the spec said when the table was made.
     access: Option<Access>,
-    /// When to rebuild the table even if nothing appears to have changed.
+    /// When to make it again, even if nothing seems to have changed.
     due: Instant,
-    /// The `default` user's password hash in the table, and whether the provider has been told that the nodes
-    /// have it.
+    /// The hash of the password of the user `default` in the table, and whether the provider knows that the nodes have it.
     password: (Option<String>, bool),
 }
 
@@ -55,20 +52,19 @@ impl Users {
 pub struct Exchanged {
     table: Table,
     access: Access,
-    /// The `default` user's password hash, if the password could be read.
+    /// The hash of the password of the user `default`, if it was read.
     password: Option<String>,
-    /// Problems with users in the spec. Affected users keep their previous settings.
+    /// What is wrong with users of the spec. They go on with what they had.
     pub problems: Vec<String>,
-    /// Warnings about users and rules that were removed because they are no longer in `spec.users`.
+    /// What the nodes have lost, because `spec.users` no longer has it.
     removals: Vec<String>,
 }
 
 impl<P: Provider + 'static> Engine<P> {
-    /// Synchronizes the users with the nodes if needed. Returns whether every responsive node has the spec's
-    /// users.
+    /// Exchanges the users with the nodes if that is due. Returns whether every node that answers has the users of the spec.
     pub(super) fn start_users(&mut self, wanted: &Wanted, observed: &Observed) -> bool {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
-        // The process at a node's address may belong to another cluster.
+        // What listens at a node's address may belong to another cluster.
         let is_ours =
             |node: &&NodeObserved| node.report.as_ref().is_some_and(|report| report.uid == observed.uid);
         let nodes: Vec<_> = nodes.filter(|node| node.silent_ms < SILENT_MS).filter(is_ours).collect();
@@ -118,7 +114,7 @@ impl<P: Provider + 'static> Engine<P> {
         })
     }
 
-    /// Applies the result of an exchange. Returns whether anything changed.
+    /// Takes in the result of an exchange. Returns whether anything has changed.
     pub(super) fn take_users(&mut self, exchanged: Exchanged) -> bool {
         self.reporter.failed(Job::Users, &exchanged.problems);
         let Exchanged { table, access, password, removals, .. } = exchanged;
@@ -140,16 +136,16 @@ fn now_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
-/// A responsive node.
+/// A node that answers.
 struct Peer {
     name: String,
     version: String,
-    /// Digest of the node's user table, or `None` if its release has no user table.
+    /// The digest of its table; `None` if its release keeps none.
     digest: Option<String>,
     handle: NodeHandle,
 }
 
-/// One synchronization of the user table with the nodes.
+/// What is exchanged with the nodes.
 struct Exchange {
     access: Access,
     table: Table,
@@ -157,11 +153,11 @@ struct Exchange {
     now_ms: u64,
 }
 
-/// For each user, the hex-encoded SHA-256 hashes of its passwords, or the problem with its Secrets.
+/// The SHA-256 of each password of a user in hex digits, or what is wrong with the Secrets.
 type Passwords = Vec<Result<Vec<String>, Option<String>>>;
 
 impl Exchange {
-    /// Merges the nodes' tables, applies the spec's users, and sends the result to the nodes that lack it.
+    /// Merges the tables of the nodes, adds the users of the spec, and sends the result to the nodes that lack it.
     async fn run(mut self, passwords: Passwords) -> Result<Exchanged, ClientError> {
         self.collect().await?;
         self.table.forget(self.now_ms);
@@ -194,14 +190,14 @@ impl Exchange {
         Ok(Exchanged { table: next, access: self.access, password, problems, removals })
     }
 
-    /// Warnings about users that were created from the spec and have since been removed from it.
+    /// Warnings of the users that the spec has given to the nodes, and no longer has.
     fn removals(&self, next: &Table) -> Vec<String> {
         let given = self.table.given_since(&Table::default());
         let names = given.rules().map(|(name, _)| name);
         let gone: Vec<_> =
             names.filter(|name| *name != PROXY_USER && next.rules_of(name).is_none()).collect();
         let deleted = (!gone.is_empty())
-            .then(|| format!("deleted users that are no longer in spec.users: {}", gone.join(", ")));
+            .then(|| format!("users are deleted, since spec.users no longer has them: {}", gone.join(", ")));
         let rights = |rules: &str| -> Vec<String> {
             let is_right = |word: &&str| !["on", "nopass"].contains(word) && !word.starts_with('#');
             rules.split(' ').filter(is_right).map(str::to_owned).collect()
@@ -211,8 +207,7 @@ impl Exchange {
         let rules = given.rules_of(users::DEFAULT).zip(changed.rules_of(users::DEFAULT));
         let opened =
             (is_unnamed && rules.is_some_and(|(before, now)| rights(before) != rights(now))).then(|| {
-                "the default user has full permissions again, because it is no longer in spec.users"
-                    .to_owned()
+                "the user default may do everything again, since spec.users no longer has it".to_owned()
             });
         deleted.into_iter().chain(opened).collect()
     }
@@ -223,8 +218,7 @@ impl Exchange {
         table
     }
 
-    /// Merges the nodes' tables. Fails if one cannot be fetched, because its users might be mistaken for new
-    /// ones and lose passwords that are still in their grace period.
+    /// Merges the tables of the nodes. If one is missing, its users might be taken for new ones, and lose the passwords that end soon.
     async fn collect(&mut self) -> Result<(), ClientError> {
         let mut known = BTreeSet::from([self.table.digest(), String::new()]);
         let is_new = |peer: &&Peer| peer.digest.as_ref().is_some_and(|digest| known.insert(digest.clone()));
@@ -236,7 +230,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Validates new rules against one node of each release. Returns the errors by user name.
+    /// Asks a node of each release about new rules. Returns why rules were refused, by the names of their users.
     async fn refused(&self, new: &Table) -> Result<BTreeMap<String, String>, ClientError> {
         let mut refused = BTreeMap::new();
         if *new == Table::default() {
@@ -254,7 +248,7 @@ impl Exchange {
         Ok(refused)
     }
 
-    /// Sends a table to the nodes that lack it, and returns any rejections. Unresponsive nodes get it later.
+    /// Sends a table to the nodes that lack it. Returns why nodes refused it. A node that does not answer gets it later.
     async fn send(&self, table: &Table) -> Vec<String> {
         let (digest, text): (_, Arc<str>) = (table.digest(), json(table).into());
         let lacks = |peer: &&Peer| peer.digest.as_ref().is_some_and(|has| *has != digest);
@@ -267,7 +261,7 @@ impl Exchange {
         refused.map(|error| error.to_string()).collect()
     }
 
-    /// Returns a problem if the spec defines users but a node's release has no user table.
+    /// Users of the spec need nodes that keep a table.
     fn too_old(&self) -> Option<String> {
         let old = self.peers.iter().find(|peer| peer.digest.is_none())?;
         let of_spec = self.access.users.iter().filter(|user| !user.is_of_proxies());
@@ -281,7 +275,7 @@ impl Exchange {
 }
 
 fn json(table: &Table) -> String {
-    // Serialization cannot fail, because a table contains only strings and numbers.
+    // A table has only texts and numbers, which can always be written.
     serde_json::to_string(table).unwrap_or_default()
 }
 
@@ -309,7 +303,7 @@ async fn passwords<P: Provider>(provider: &P, access: &Access) -> Passwords {
     users.collect()
 }
 
-/// Hashes a password, parsing it the same way as a node parses a password file.
+/// The hash of a password. It is read as a node reads it from a file.
 fn hash(place: &PasswordPlace, secret: Result<Option<&SecretValues>, &String>) -> Result<String, String> {
     let PasswordPlace { secret: name, key, .. } = place;
     let secret = secret.map_err(Clone::clone)?.ok_or_else(|| format!("Secret {name} does not exist"))?;
@@ -320,7 +314,7 @@ fn hash(place: &PasswordPlace, secret: Result<Option<&SecretValues>, &String>) -
     }
 }
 
-/// The hex-encoded SHA-256 hash of a password.
+/// The SHA-256 of a password in hex digits.
 pub(crate) fn password_hash(password: &[u8]) -> String {
     Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
 }

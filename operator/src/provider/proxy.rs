@@ -1,4 +1,4 @@
-//! Proxy configuration and observed proxy state, shared by both providers.
+//! What both providers have in common about proxies: their configuration, and what is seen of them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,11 +8,10 @@ use serde_json::{Value, json};
 
 use crate::crd::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
 
-/// How long a request waits for a master beyond `spec.failover.downAfter`, to allow for an election on loaded
-/// hosts.
+/// How much longer than `spec.failover.downAfter` a request waits for a master: the time of an election on busy machines.
 const ELECTION: Duration = Duration::from_secs(8);
 
-/// The part of a proxy's configuration that is derived from the spec.
+/// The part of a proxy's configuration that follows from the spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProxySettings {
     reads: Reads,
@@ -22,27 +21,27 @@ pub struct ProxySettings {
     splits_transactions: bool,
 }
 
-/// The part of a proxy's configuration that depends on where it runs.
+/// The part of a proxy's configuration that follows from where it runs.
 #[derive(Clone, Debug)]
 pub struct ProxyPlace<'a> {
-    /// Listen addresses for clients.
+    /// The addresses for clients.
     pub listen: Vec<String>,
-    /// Listen addresses for health checks and metrics.
+    /// The addresses for health and metrics.
     pub health_listen: Vec<String>,
-    /// The seed nodes for topology discovery.
+    /// The nodes that are asked first.
     pub nodes: Vec<String>,
     /// The file with the proxy's own password.
     pub password_file: &'a Path,
     /// The file with the certificates, if the cluster has TLS.
     pub tls_file: Option<&'a Path>,
-    /// How long a proxy keeps accepting clients after SIGTERM.
+    /// How long a proxy still takes new clients after SIGTERM.
     pub linger: Duration,
-    /// Timeout for draining clients after the linger period.
+    /// How long it may take to close its clients after that.
     pub drain: Duration,
 }
 
 impl ProxySettings {
-    /// Derives the settings from a validated spec.
+    /// The settings of a valid spec.
     #[must_use]
     pub fn of(spec: &KvClusterSpec, proxy: &Proxy) -> Self {
         let protected = spec.config.iter().find(|(name, _)| name.eq_ignore_ascii_case("protected-mode"));
@@ -54,7 +53,7 @@ impl ProxySettings {
         }
     }
 
-    /// Renders the file for `kv-proxy --config`.
+    /// The text of the file for `kv-proxy --config`.
     #[must_use]
     pub fn config(&self, place: &ProxyPlace<'_>) -> String {
         let written = |time: Duration| format!("{}ms", time.as_millis());
@@ -73,46 +72,45 @@ impl ProxySettings {
         if let (Value::Object(config), Some(file)) = (&mut config, place.tls_file) {
             config.insert("tls".to_owned(), json!({ "bundleFile": file.to_string_lossy() }));
         }
-        // Omit the setting by default, so that the file is unchanged and older proxies can still read it.
+        // Without the setting the text stays as it is, and proxies of older releases can read it.
         if let (Value::Object(config), true) = (&mut config, self.splits_transactions) {
             config.insert("transactionsAcrossShards".to_owned(), "Split".into());
         }
-        // Key order must not depend on a dependency's feature flags, because any change to the text restarts
-        // all proxies.
+        // The order of keys must not depend on the features of a dependency: another text would restart all proxies.
         config.sort_all_objects();
         config.to_string()
     }
 }
 
-/// The observed state of a cluster's proxies.
+/// What a provider sees of the proxies of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SightedProxies {
-    /// The desired number of proxies.
+    /// How many proxies are wanted.
     pub wanted: u16,
     /// Host and port that clients connect to.
     pub address: String,
-    /// The existing proxies, sorted by name.
+    /// The proxies that exist, in order of their names.
     pub instances: Vec<SightedProxy>,
-    /// Describes an unfinished proxy rollout. While set, the cluster is Progressing.
+    /// What is left of a change of the proxies. The cluster is Progressing meanwhile.
     pub rollout: Option<String>,
-    /// Why no proxy is reachable. While set, the cluster is not Ready.
+    /// Why clients reach no proxy. The cluster is not Ready meanwhile.
     pub outage: Option<String>,
 }
 
-/// The observed state of one proxy.
+/// What a provider sees of one proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SightedProxy {
     /// The proxy's name.
     pub name: String,
-    /// Whether the proxy's process is running.
+    /// Whether its process runs.
     pub presence: Presence,
-    /// Changes on every restart.
+    /// Differs after each restart.
     pub incarnation: String,
-    /// The proxy's IP address and client port, if known.
+    /// Its IP address and its port for clients, if known.
     pub address: Option<(String, u16)>,
-    /// The zone of the proxy's Kubernetes node, if known.
+    /// The zone of its machine, if known.
     pub zone: Option<String>,
-    /// Why the proxy is not running.
+    /// Why it does not run.
     pub problem: Option<String>,
 }
 

@@ -1,8 +1,7 @@
-//! Tracks this operator's leadership term (its "tenure"), to verify that it is still the leader.
+//! Makes sure that this operator is still the one that acts, where several take turns.
 //!
-//! A host's own clock does not show how long the host was suspended, so the operator relies on the nodes'
-//! clocks instead. Any report that a node sent before the last renewal was sent while no other operator was
-//! the leader.
+//! If a machine was suspended, its own clock does not say for how long. So the operator goes by the clocks of nodes:
+//! what a node reported before the tenure was last renewed, it reported while no other operator acted.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,18 +9,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Minimum duration of a leadership term after a renewal. Other operators wait a few seconds longer before
-/// taking over, to allow for clock drift.
+/// How long a tenure lasts, at least, after it was renewed. Other operators wait some seconds longer before they act,
+/// since clocks may differ.
 pub const LASTS: Duration = Duration::from_secs(7);
 
-/// An operator's leadership term.
+/// The tenure of one operator.
 #[derive(Debug)]
 pub struct Tenure {
     times: Mutex<Times>,
     due: Notify,
 }
 
-/// The times of the last renewal attempt and the last successful renewal.
+/// When a tenure was renewed, and when that was last requested.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     /// When the last renewal was requested. It may not have succeeded yet.
@@ -31,14 +30,14 @@ pub struct Times {
 }
 
 impl Tenure {
-    /// Creates a leadership term that starts now.
+    /// A tenure that is requested now.
     #[must_use]
     pub fn new() -> Self {
         let now = Instant::now();
         Self { times: Mutex::new(Times { asked: now, renewed: now }), due: Notify::new() }
     }
 
-    /// Records the start of a renewal attempt. Returns the time to pass to [`Tenure::renew`].
+    /// Notes that a renewal is about to be requested. Returns the time, for [`Tenure::renew`].
     #[must_use]
     pub fn ask(&self) -> Instant {
         let now = Instant::now();
@@ -46,18 +45,18 @@ impl Tenure {
         now
     }
 
-    /// Records that the renewal requested at `asked` has succeeded.
+    /// Notes that the renewal has succeeded that was requested then.
     pub fn renew(&self, asked: Instant) {
         self.lock().renewed = asked;
     }
 
-    /// Returns the times of the last renewal attempt and the last successful renewal.
+    /// When the tenure was renewed, and when that was last requested.
     #[must_use]
     pub fn times(&self) -> Times {
         *self.lock()
     }
 
-    /// Requests an early renewal.
+    /// Asks for a renewal soon.
     pub fn hasten(&self) {
         self.due.notify_one();
     }

@@ -1,4 +1,4 @@
-//! The provider interface for TLS.
+//! What a provider does for a cluster with TLS.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -7,9 +7,9 @@ use super::SecretValues;
 use crate::crd::IssuerRef;
 use crate::tls::Order;
 
-/// Stores a cluster's certificates and distributes them to its nodes.
+/// Stores the certificates of one cluster, and brings them to its nodes.
 pub trait TlsProvider: Send + Sync {
-    /// The provider's TLS error type. Its message names the affected object.
+    /// Why a call failed. The text names the object that is concerned.
     type TlsError: std::error::Error + Send + Sync + 'static;
 
     /// The DNS names and IP addresses at which clients reach the cluster.
@@ -18,23 +18,22 @@ pub trait TlsProvider: Send + Sync {
     /// Whether the existing workloads start nodes with TLS.
     fn has_tls(&self) -> bool;
 
-    /// Sets whether nodes start with TLS from now on. Nodes started with the other setting become outdated.
+    /// Says whether nodes start with TLS from now on. Nodes that were started the other way become outdated.
     fn start_with_tls(&self, tls: bool);
 
-    /// Reads one of this cluster's operator-generated Secrets, or returns `None` if it does not exist.
+    /// Reads a Secret that the operator made for this cluster; `None` if there is none.
     ///
     /// # Errors
-    /// Fails if the Secret cannot be read.
+    /// If it cannot be read.
     fn own_secret(
         &self,
         name: &str,
     ) -> impl Future<Output = Result<Option<SecretValues>, Self::TlsError>> + Send;
 
-    /// Writes an operator-generated Secret. Returns false if it no longer matches `before` because another
-    /// operator has written it.
+    /// Writes such a Secret. Returns false if it no longer has the values `before`, as another operator has written it.
     ///
     /// # Errors
-    /// Fails if the Secret cannot be written or does not belong to the cluster.
+    /// If it cannot be written, or belongs to somebody else.
     fn write_secret(
         &self,
         name: &str,
@@ -42,24 +41,22 @@ pub trait TlsProvider: Send + Sync {
         before: Option<&SecretValues>,
     ) -> impl Future<Output = Result<bool, Self::TlsError>> + Send;
 
-    /// Speeds up delivery of a changed Secret to a node or proxy. This is best effort: the Secret arrives
-    /// eventually either way.
+    /// Has a changed Secret reach a node or a proxy soon. Without this call, or if it fails, the Secret arrives later.
     fn hurry(&self, node: &str) -> impl Future<Output = ()> + Send;
 
-    /// Requests a certificate from cert-manager, unless an identical request exists.
+    /// Orders a certificate from cert-manager, unless the same order stands.
     ///
     /// # Errors
-    /// Fails if cert-manager is not installed, if issuance fails or is overdue, or if it would overwrite
-    /// someone else's Secret.
+    /// If there is no cert-manager, if it fails or takes long to issue the certificate, or if it would overwrite somebody else's Secret.
     fn order(
         &self,
         issuer: &IssuerRef,
         order: &Order,
     ) -> impl Future<Output = Result<(), Self::TlsError>> + Send;
 
-    /// Withdraws the certificate request, if there is one.
+    /// Withdraws the order, if there is one.
     ///
     /// # Errors
-    /// Fails if the request cannot be withdrawn.
+    /// If it cannot be withdrawn.
     fn withdraw_order(&self) -> impl Future<Output = Result<(), Self::TlsError>> + Send;
 }

@@ -1,4 +1,4 @@
-//! Shared fixtures for unit tests.
+//! What several unit tests share.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ pub(crate) fn with_spec(spec: &str) -> KvCluster {
     crd::read(&text).unwrap()
 }
 
-/// The cluster `shop` with one shard and these additional spec fields.
+/// The cluster `shop` with one shard, and these further fields of the spec.
 pub(crate) fn cluster(fields: &str) -> KvCluster {
     with_spec(&format!("{{shards: 1, {fields}}}"))
 }
 
-/// A planner spec for one shard of three nodes with volumes.
+/// One shard of three nodes with volumes, as the planner takes it.
 pub(crate) fn spec() -> ClusterSpec {
     ClusterSpec {
         shards: 1,

@@ -1,7 +1,7 @@
-//! The operator-managed CA, used if the spec names no other certificate source.
+//! The CA that the operator keeps for a cluster whose spec names no other source of certificates.
 //!
-//! Each CA cross-signs its successor, and nodes include the cross-certificate in their chain. Clients that
-//! trust only the old CA therefore keep working until it expires.
+//! The old CA signs its successor, and nodes send this cross-certificate along. So clients that know only the old CA go on until that
+//! one ends.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 
 use super::issued::Issued;
 
-/// CA lifetime in seconds. A third of it exceeds the maximum certificate lifetime.
+/// How long a CA is valid, in seconds. The last third is longer than the life of any certificate.
 const CA_LIFETIME: i64 = 3650 * 24 * 3600;
 
-/// Certificates are backdated by this many seconds to tolerate client clock skew.
+/// Certificates begin this many seconds early, for clients whose clocks are behind.
 const SKEW: i64 = 3600;
 
-/// Names used by clients on the same host or behind `kubectl port-forward`.
+/// Names for clients beside a node, or behind `kubectl port-forward`.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// A request for a cluster's certificate.
+/// The certificate that a cluster needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Order {
@@ -33,14 +33,14 @@ pub struct Order {
     pub names: BTreeSet<String>,
     /// How long the certificate is valid, in seconds.
     pub lifetime: i64,
-    /// Changing this value forces a new certificate.
+    /// A new value asks for a new certificate.
     pub renew_certificate: Option<String>,
-    /// Changing this value forces a new CA.
+    /// A new value asks for a new CA.
     pub renew_ca: Option<String>,
 }
 
 impl Order {
-    /// The requested names plus the loopback names.
+    /// The names of the order, and those of the loopback address.
     #[must_use]
     pub fn all_names(&self) -> BTreeSet<String> {
         self.names.iter().cloned().chain(LOOPBACK.map(str::to_owned)).collect()
@@ -58,7 +58,7 @@ pub struct OwnCa {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Ca {
-    /// Sequence number that gives each of the cluster's CAs a distinct name.
+    /// Counts the CAs of the cluster, so that each has a name of its own.
     number: u64,
     certificate: String,
     key: String,
@@ -68,14 +68,13 @@ struct Ca {
 }
 
 impl OwnCa {
-    /// Returns the CA and certificate for an order, reusing those in `before` unless they are due for renewal
-    /// or the order has changed.
+    /// The CA and the certificate for an order. Those of `before` stay unless they are due, or the order differs.
     ///
     /// # Errors
-    /// If a name is not valid in a certificate, or the system's random source fails.
+    /// If a name cannot stand in a certificate, or the system provides no random bytes.
     pub fn renewed(before: Option<&Self>, mut order: Order, now: i64) -> Result<Self, Error> {
         if let Some(before) = before {
-            // Removing an annotation, for instance through `kubectl replace`, does not trigger a renewal.
+            // An annotation that was removed, for instance by `kubectl replace`, asks for nothing.
             order.renew_ca = order.renew_ca.or_else(|| before.order.renew_ca.clone());
             order.renew_certificate =
                 order.renew_certificate.or_else(|| before.order.renew_certificate.clone());
@@ -140,7 +139,7 @@ fn params(name: &str, now: i64, ends: i64) -> CertificateParams {
     params.distinguished_name.push(DnType::OrganizationName, "kvcluster");
     params.distinguished_name.push(DnType::CommonName, name);
     (params.not_before, params.not_after) = (time(now - SKEW), time(ends));
-    // Strict clients, such as Python 3.13, reject a certificate without this extension.
+    // Strict clients, such as those of Python 3.13, refuse a certificate without this extension.
     params.use_authority_key_identifier_extension = true;
     params
 }

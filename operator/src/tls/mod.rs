@@ -1,5 +1,4 @@
-//! A cluster's certificates and their rotation logic. These modules perform no I/O; `engine/tls` reads the
-//! Secrets and talks to the nodes.
+//! The certificates of a cluster, and the order in which they change. These modules read no Secret and ask no node; `engine/tls` does.
 
 mod authority;
 mod issued;
@@ -15,10 +14,10 @@ pub use state::{BUNDLE, DamagedState, Goal, State, Uptake};
 
 use crate::crd::{KvCluster, Tls, duration};
 
-/// KvCluster annotation. Changing its value makes the operator's CA issue a new certificate.
+/// Annotation on a KvCluster: each new value has the operator's CA issue a new certificate.
 pub const RENEW_CERTIFICATE: &str = "kvcluster.io/renew-certificate";
 
-/// KvCluster annotation. Changing its value makes the operator create a new CA.
+/// Annotation on a KvCluster: each new value has the operator make a new CA.
 pub const RENEW_CA: &str = "kvcluster.io/renew-ca";
 
 /// Name of the Secret with the [`State`] of a cluster.
@@ -33,13 +32,13 @@ pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-ca")
 }
 
-/// Name of the cert-manager Certificate and of the Secret that it produces.
+/// Name of the Certificate for cert-manager, and of the Secret that cert-manager makes of it.
 #[must_use]
 pub fn issued_secret(cluster: &str) -> String {
     format!("{cluster}-tls")
 }
 
-/// The desired TLS settings of a KvCluster.
+/// The TLS that a KvCluster asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedTls {
     /// `spec.tls`.
@@ -60,7 +59,7 @@ impl WantedTls {
         }))
     }
 
-    /// Builds a certificate request for these names plus `spec.tls.extraNames`.
+    /// The order for a certificate with these names and those of the spec.
     #[must_use]
     pub fn order(&self, cluster: &str, mut names: BTreeSet<String>) -> Order {
         names.extend(self.spec.extra_names.iter().cloned());
@@ -84,7 +83,7 @@ fn seconds(text: &str) -> i64 {
     duration(text).unwrap_or_default().as_secs().cast_signed()
 }
 
-/// Converts Unix time in seconds to a timestamp for display.
+/// Seconds since 1970 as a date for users.
 #[must_use]
 pub fn date(seconds: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX)

@@ -1,8 +1,8 @@
-//! A cluster's persistent TLS state and its transitions.
+//! The TLS of a cluster as the operator stores it, and the steps by which it changes.
 //!
-//! Nodes load a change at different times, so each must interoperate with peers that are one step ahead or
-//! behind. A new certificate is therefore first announced, then served, and only then is its predecessor
-//! dropped. The mode also changes one step at a time: off, `Accept`, `Prefer`, `Require`.
+//! Nodes take up a change at different times, so a node must understand the others one step before and one step after its own. A
+//! certificate is therefore first announced, then served, and then its predecessor is forgotten. The mode changes one step at a time:
+//! off, `Accept`, `Prefer`, `Require`.
 
 use std::collections::BTreeSet;
 
@@ -14,69 +14,68 @@ use super::authority::OwnCa;
 use super::issued::Issued;
 use crate::provider::SecretValues;
 
-/// The Secret key that nodes read.
+/// The key of the Secret that nodes read.
 pub const BUNDLE: &str = "node.json";
 
-/// The Secret key that only the operator reads.
+/// The key of the Secret that only the operator reads.
 const STATE: &str = "state.json";
 
-/// The Secret key for a CA inherited from a previous cluster, used before any state exists.
+/// The key of a Secret that has no state yet, but the CA of a former cluster.
 const INHERITED_CA: &str = "ca.json";
 
-/// Maximum number of replaced certificates that stay trusted while a node is unreachable.
+/// How many replaced certificates stay trusted for a node that cannot be reached.
 const MOST_FORMER: usize = 3;
 
-/// A pending certificate is served at least this many seconds before the current one expires.
+/// A certificate that waits is served this many seconds before the present one ends, at the latest.
 const LAST_MINUTES: i64 = 300;
 
-/// The TLS state of a cluster.
+/// The TLS of a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
     revision: u64,
-    /// The nodes' TLS mode, or `None` once TLS has been disabled and nodes start without it.
+    /// The mode of the nodes; `None` after TLS was switched off, when nodes start without it.
     pub mode: Option<Mode>,
     /// The certificate that nodes serve.
     pub current: Issued,
     next: Option<Next>,
     former: Vec<Issued>,
-    /// Client certificate verification settings.
+    /// How the certificates of clients are checked.
     pub clients: Option<ClientCertificates>,
-    /// The operator-managed CA, if the cluster ever had one. It is retained so that clients still trust it if
-    /// it is used again.
+    /// The operator's CA, if the cluster ever had one. It stays, so that clients still know it when it is used again.
     pub own: Option<OwnCa>,
-    /// Whether a cert-manager Certificate may exist.
+    /// Whether a Certificate for cert-manager may exist.
     pub is_ordered: bool,
 }
 
-/// An announced certificate and the earliest time at which it may be served.
+/// A certificate that is announced, and the time from which it may be served.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Next {
     issued: Issued,
     from: i64,
 }
 
-/// The desired state according to the spec and its Secrets.
+/// The state that the spec and its Secrets ask for.
 #[derive(Clone)]
 pub struct Goal {
     /// The mode; `None` for no TLS.
     pub mode: Option<Mode>,
     /// The certificate.
     pub issued: Issued,
-    /// Client certificate verification settings.
+    /// How the certificates of clients are checked.
     pub clients: Option<ClientCertificates>,
-    /// Delay in seconds before a certificate from a new CA is served.
+    /// For how many seconds a certificate of another CA waits.
     pub grace: i64,
 }
 
-/// How far the current state has rolled out to the nodes.
+/// How many nodes have taken up the present state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Uptake {
-    /// A responsive node still has an older state.
+    /// A node that answers has an older one.
     Partial,
-    /// All responsive TLS nodes have the state.
+    /// All nodes with TLS that answer have it.
     Answering,
-    /// All running TLS nodes have the state. The others load it at startup.
+    /// All nodes with TLS that run have it. The others read it when they start.
     Running,
     /// All nodes have TLS, and have the state.
     All,
@@ -88,8 +87,7 @@ pub enum Uptake {
 pub struct DamagedState;
 
 impl State {
-    /// The initial state. Unless `at_once` is set, it starts in `Accept` mode, because nodes may be running
-    /// without TLS.
+    /// The first state. Unless `at_once`, the nodes may run without TLS, and begin in the first mode.
     #[must_use]
     pub fn first(goal: Goal, at_once: bool) -> Self {
         Self {
@@ -104,8 +102,7 @@ impl State {
         }
     }
 
-    /// Returns the next state towards `goal`. The state is unchanged while waiting for nodes, and once the
-    /// goal is reached.
+    /// The next state on the way to a goal. It equals this one while nodes are waited for, and at the goal.
     #[must_use]
     pub fn step(&self, goal: Goal, uptake: Uptake, now: i64) -> Self {
         let mut state =
@@ -114,7 +111,7 @@ impl State {
             state.former.clear();
         }
         let issued = goal.issued;
-        // While TLS is off, nothing depends on the current certificate.
+        // Without TLS nobody depends on the present certificate.
         if self.mode.is_none() || issued.certificate == self.current.certificate {
             (state.current, state.next) = (issued, None);
         } else {
@@ -138,13 +135,13 @@ impl State {
         state
     }
 
-    /// The announced certificate if there is one, otherwise the one being served.
+    /// The certificate that was accepted last: the announced one, or else the one that is served.
     #[must_use]
     pub fn newest(&self) -> &Issued {
         self.next.as_ref().map_or(&self.current, |next| &next.issued)
     }
 
-    /// The earliest time at which the announced certificate, if any, may be served.
+    /// From when the announced certificate may be served; `None` if there is none.
     #[must_use]
     pub fn next_from(&self) -> Option<i64> {
         self.next.as_ref().map(|next| next.from)
@@ -160,7 +157,7 @@ impl State {
         self.next.iter().map(|next| &next.issued).chain(&self.former)
     }
 
-    /// The part of the state that is distributed to nodes.
+    /// The part that nodes get.
     #[must_use]
     pub fn bundle(&self) -> Bundle {
         Bundle {
@@ -193,14 +190,13 @@ impl State {
         [(STATE.to_owned(), json(self)), (BUNDLE.to_owned(), json(&self.bundle()))].into()
     }
 
-    /// Secret values that pass only this state's CA on to a new state. Returns `None` if there is no
-    /// operator-managed CA.
+    /// The values of a Secret from which a new state gets this one's CA; `None` if the operator has kept none.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn only_ca(&self) -> Option<SecretValues> {
         self.own.as_ref().map(|own| [(INHERITED_CA.to_owned(), json(own))].into())
     }
 
-    /// Reads a previous cluster's CA from a Secret that has no state yet.
+    /// The CA of a former cluster in a Secret that holds no state.
     pub(crate) fn inherited_ca(values: Option<&SecretValues>) -> Option<OwnCa> {
         serde_json::from_slice(values?.get(INHERITED_CA)?).ok()
     }
@@ -232,6 +228,6 @@ fn next_mode(mode: Option<Mode>, goal: Option<Mode>, uptake: Uptake) -> Option<M
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    // Serialization cannot fail, because the values contain only strings and numbers.
+    // The values have only texts and numbers, which can always be written.
     serde_json::to_vec(value).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Tests the user-visible behavior of `kv-operator local` with real nodes.
+//! `kv-operator local` with real nodes: what a user of it sees.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! Tests for `spec.users` in a local cluster.
+//! The users of a local cluster's spec.
 
 use redis::{RedisResult, cmd};
 
@@ -24,7 +24,7 @@ fn log_in(cluster: &Cluster, node: &str, password: &str) -> RedisResult<()> {
     cmd("AUTH").arg("app").arg(password).query(&mut cluster.connect(node))
 }
 
-/// Waits until the Degraded condition's message contains `text`.
+/// Waits until the condition Degraded says this.
 fn wait_degraded(cluster: &Cluster, text: &str) {
     eventually(text, || {
         let status = cluster.status()?;

@@ -1,14 +1,12 @@
-//! Orders one client's requests, and decides which may be retried. This module uses no sockets and no clock.
+//! The order of one client's requests, and which of them may be sent again. The pipeline knows no sockets and no clock.
 //!
-//! It maintains these invariants, even when nodes reject requests or connections break:
+//! It keeps these rules, whatever the nodes refuse and whichever connections break:
 //!
-//! - Replies are delivered in request order.
-//! - A write that may have run is never retried.
-//! - Requests that share a key take effect in order. If that is no longer possible, the earlier request fails
-//!   without running.
+//! - Replies leave in the order of the requests.
+//! - A write that may have run is never sent again.
+//! - Requests that share a key take effect in their order. Where that has become impossible, the earlier one fails without running.
 //!
-//! The caller must ensure that requests sent to the same master under the same slot map run in the order
-//! sent.
+//! The caller provides that requests which are sent to the same master under the same map run in the order of sending.
 
 #[cfg(test)]
 mod tests;
@@ -18,26 +16,26 @@ use std::collections::VecDeque;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 
-/// A request's sequence number in its pipeline.
+/// The number of a request in its pipeline.
 pub type Ticket = u64;
 
-/// How a request accesses data.
+/// What a request does to data.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// Whether running the request twice may differ from running it once.
     pub writes: bool,
-    /// Hashes of the keys. A request without keys may touch any key.
+    /// Hashes of the keys. A request without keys may touch all.
     pub keys: SmallVec<[u64; 2]>,
 }
 
-/// The final outcome of a request.
+/// How a request has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A reply from a node or from the proxy.
+    /// The reply of a node, or of the proxy.
     Reply(Vec<u8>),
-    /// The connection broke after the write was sent.
+    /// The connection broke after the write had left.
     Uncertain,
-    /// A node rejected the request, and a later write to one of its keys has already run.
+    /// A node refused the request, and has run a later write to one of its keys.
     Overtaken,
 }
 
@@ -57,40 +55,39 @@ struct Entry<J> {
     job: J,
     access: Access,
     state: State,
-    /// Whether the request must take effect before later requests on the same keys.
+    /// Whether the request must take effect before later ones with its keys.
     is_ordered: bool,
 }
 
-/// The next request to send.
+/// The request that is to be sent next.
 #[derive(Debug)]
 pub struct Next<'a, J> {
     pub ticket: Ticket,
     pub job: &'a mut J,
     pub access: &'a Access,
-    /// Whether the request is a read and the client has no write in flight.
+    /// Whether the request reads, and no write of this client is on its way.
     pub may_use_replica: bool,
 }
 
-/// A client's unanswered requests. `J` is the data that the caller needs to send a request.
+/// The requests of a client that are not answered yet. `J` is whatever the caller needs to send one.
 #[derive(Debug)]
 pub struct Pipeline<J> {
     entries: VecDeque<Entry<J>>,
     /// The ticket of the first entry.
     first: Ticket,
-    /// No entry before this ticket is waiting to be sent, unless the pipeline is draining.
+    /// No entry before this ticket waits, unless the pipeline is draining.
     next: Ticket,
-    /// The slot map under which the in-flight requests were sent.
+    /// The map under which the requests in flight were sent.
     map: u64,
     in_flight: usize,
     writes_in_flight: usize,
     at_replicas: usize,
-    /// A request was returned without running. Nothing more is sent until all in-flight requests have
-    /// completed.
+    /// A request has come back without running. Nothing is sent until all others are back, too.
     draining: bool,
     returns: u32,
-    /// Number of entries that have an outcome.
+    /// How many entries have their outcome.
     finished: usize,
-    /// Total size of the buffered replies.
+    /// The bytes of their replies.
     reply_bytes: usize,
 }
 
@@ -121,17 +118,17 @@ impl<J> Pipeline<J> {
         self.entries.is_empty()
     }
 
-    /// Whether any replies are buffered behind earlier requests.
+    /// Whether replies wait for earlier ones.
     pub fn holds_replies(&self) -> bool {
         self.finished > 0
     }
 
-    /// Memory used by entries and buffered replies, in bytes.
+    /// The bytes of entries and held replies.
     pub fn memory(&self) -> usize {
         self.entries.len() * size_of::<Entry<J>>() + self.reply_bytes
     }
 
-    /// Releases excess capacity after an unusually long pipeline.
+    /// Frees the room of an unusually long pipeline.
     pub fn trim(&mut self, kept: usize) {
         self.entries.shrink_to(kept);
     }
@@ -147,12 +144,12 @@ impl<J> Pipeline<J> {
         self.entries.back_mut().into_iter().for_each(|entry| entry.is_ordered = false);
     }
 
-    /// A counter that changes whenever a request is returned without running.
+    /// A count that changes whenever a request comes back without running.
     pub(crate) fn returns(&self) -> u32 {
         self.returns
     }
 
-    /// Adds a locally generated reply.
+    /// Adds a reply that needs no node.
     pub fn push_reply(&mut self, job: J, reply: Vec<u8>) {
         self.finished += 1;
         self.reply_bytes += reply.len();
@@ -169,7 +166,7 @@ impl<J> Pipeline<J> {
         self.entries.get_mut(usize::try_from(ticket.checked_sub(self.first)?).ok()?)
     }
 
-    /// Looks up a request's job and access.
+    /// The job and the access of a request.
     #[inline]
     pub fn get(&mut self, ticket: Ticket) -> Option<(&mut J, &Access)> {
         self.entry(ticket).map(|entry| (&mut entry.job, &entry.access))
@@ -180,8 +177,8 @@ impl<J> Pipeline<J> {
         self.entries.front().map(|entry| &entry.job)
     }
 
-    /// Returns the request that may be sent now. `map` identifies the current slot map. The caller must then
-    /// call [`Self::sent`], [`Self::end_next`] or [`Self::replace_next`], or try again later.
+    /// The request that may be sent now. `map` stands for the owners of all slots. The caller then calls [`Self::sent`],
+    /// [`Self::end_next`] or [`Self::replace_next`], or asks again later.
     #[inline]
     pub fn next(&mut self, map: u64) -> Option<Next<'_, J>> {
         // Under a new map, a request could reach the new owner of a key while an earlier one is still at the old owner.
@@ -202,7 +199,7 @@ impl<J> Pipeline<J> {
         Some(Next { ticket, may_use_replica: !access.writes && writes_in_flight == 0, job, access })
     }
 
-    /// Marks the next request as in flight.
+    /// Records that the next request is on its way.
     #[inline]
     pub fn sent(&mut self, to_replica: bool) {
         let Some(entry) = self.entry(self.next) else { return };
@@ -218,8 +215,7 @@ impl<J> Pipeline<J> {
         self.finish(self.next, State::Ended(Outcome::Reply(reply)));
     }
 
-    /// Replaces the next request with `parts`, and returns it. No later request is in flight, so no ticket is
-    /// invalidated.
+    /// Puts several requests in the place of the next one, and returns it. No later request is in flight, so no ticket is lost.
     pub fn replace_next(&mut self, parts: impl IntoIterator<Item = (J, Access)>) -> Option<J> {
         let mut later = self.entries.split_off(usize::try_from(self.next - self.first).ok()?);
         let replaced = later.pop_front();
@@ -228,8 +224,8 @@ impl<J> Pipeline<J> {
         replaced.map(|entry| entry.job)
     }
 
-    /// Records a node's reply. If the request is at the front of the pipeline, it is removed and its job is
-    /// returned, and the caller must forward `reply`.
+    /// Records a node's reply. If no earlier reply is missing, the request leaves the pipeline at once: the caller gets its job, and
+    /// passes `reply` on.
     #[inline]
     pub fn answered(&mut self, ticket: Ticket, reply: &[u8]) -> Option<J> {
         self.land(ticket)?;
@@ -244,7 +240,7 @@ impl<J> Pipeline<J> {
         job
     }
 
-    /// Records that a request did not run, because a node rejected it or it was never sent.
+    /// Records that a request has not run: a node refused it, or it never left the proxy.
     pub fn returned(&mut self, ticket: Ticket) {
         if self.land(ticket).is_some() {
             (self.draining, self.returns) = (true, self.returns.wrapping_add(1));
@@ -252,7 +248,7 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Records that a request was sent but will get no reply. Reads are retried.
+    /// Records that a request has left, and no reply will come. A read is sent again.
     pub fn lost(&mut self, ticket: Ticket) {
         if !self.entry(ticket).is_some_and(|entry| entry.access.writes) {
             return self.returned(ticket);
@@ -263,7 +259,7 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Removes the first request if it has completed.
+    /// Takes the first request out, if it has ended.
     #[inline]
     pub fn pop(&mut self) -> Option<(J, Outcome)> {
         if self.finished == 0 || !matches!(self.entries.front()?.state, State::Ran(_) | State::Ended(_)) {
@@ -280,7 +276,7 @@ impl<J> Pipeline<J> {
         Some((job, outcome))
     }
 
-    /// Moves an in-flight request back to the waiting state. Returns `None` if it is not in flight.
+    /// Ends the flight of a request, which then waits. `None` if the request is not in flight.
     #[inline]
     fn land(&mut self, ticket: Ticket) -> Option<()> {
         let entry =
@@ -311,8 +307,7 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Discards the replies of reads that overtook an earlier write to the same key, so that they are
-    /// retried.
+    /// Forgets the replies of reads that ran before an earlier write to their key.
     fn repeat_early_reads(&mut self) {
         let mut missing = Keys::default();
         for Entry { access, state, .. } in &mut self.entries {
@@ -328,8 +323,8 @@ impl<J> Pipeline<J> {
         }
     }
 
-    /// Fails waiting requests that would now run after a later write to the same key. A write with an unknown
-    /// outcome does not fail reads, because the client cannot tell when it ran.
+    /// Fails the waiting requests that would now run after a later write to their key. A write with an unknown outcome fails no
+    /// read: its client cannot tell when it ran.
     fn fail_overtaken(&mut self) {
         let (mut written, mut perhaps) = (Keys::default(), Keys::default());
         for Entry { access, state, .. } in self.entries.iter_mut().rev().filter(|entry| entry.is_ordered) {

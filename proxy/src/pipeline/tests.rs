@@ -1,4 +1,4 @@
-//! Tests pipelines against simulated masters that reject, lose and delay requests, and migrate slots.
+//! Pipelines against simulated masters that refuse, lose and delay requests, and whose slots move.
 
 use proptest::prelude::*;
 
@@ -6,10 +6,10 @@ use super::*;
 
 const KEYS: u64 = 3;
 const MASTERS: usize = 2;
-/// The index of the replica's queue, after the masters' queues.
+/// The queue of the replica, after those of the masters.
 const REPLICA: usize = MASTERS;
 
-/// A request's number, its key, and whether it is a write. A write stores its number.
+/// The number of a request, its key, and whether it writes. A write stores the number.
 type Request = (usize, u64, bool);
 
 #[derive(Clone, Copy, Debug)]
@@ -23,8 +23,7 @@ enum Event {
     },
     Run(usize),
     Refuse(usize),
-    /// The connection breaks: `run` requests execute but lose their replies, and `left` more were already
-    /// sent.
+    /// The node runs some requests, whose replies are lost. Some more have left the proxy.
     Break {
         node: usize,
         run: usize,
@@ -109,7 +108,7 @@ impl World {
         self.outcomes.extend(std::iter::from_fn(|| self.pipeline.pop()));
     }
 
-    /// Applies `events`, and then lets all nodes finish answering.
+    /// The world after these events, and after all nodes have answered.
     fn after(events: Vec<Event>) -> Self {
         let mut world = Self::default();
         events.into_iter().for_each(|event| world.apply(event));

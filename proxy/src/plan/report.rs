@@ -1,4 +1,4 @@
-//! Merges server reports from several nodes into that of a standalone server without replicas.
+//! Makes one report on the server of those of several nodes, as one server without replicas would give it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ use kv_wire::Token;
 use super::info::{self, Front};
 use crate::wire::{self, Scanner, Value};
 
-/// Default number of log entries returned.
+/// How many entries of a log are shown by default.
 const SHOWN: usize = 10;
 
-/// Number of latency samples that a server keeps per event.
+/// How many samples a server keeps of an event.
 const SAMPLES: usize = 160;
 
-/// Substrings that identify directives that are expected to differ between masters.
+/// Parts of the names of directives in which masters differ by design.
 const OF_ONE_NODE: [&str; 5] = ["announce", "availability-zone", "priority", "dbfilename", "cpulist"];
 
 /// A command that reports on the server.
@@ -40,12 +40,12 @@ pub enum Report {
     LatencyHistogram,
     MemoryStats,
     FunctionStats,
-    /// Human-readable text.
+    /// A text for people.
     Text,
 }
 
 impl Report {
-    /// Determines the report type for the command `name`.
+    /// The report that a request of the command with this name asks for.
     pub fn of(name: &str, args: Args<'_>, front: Front) -> Self {
         let count = args.integer(2).ok();
         match name {
@@ -69,10 +69,10 @@ impl Report {
         }
     }
 
-    /// Builds the reply for the client. Returns `None` if the nodes' replies cannot be merged.
+    /// The reply for the client; `None` if the replies of the nodes do not fit together.
     pub(super) fn join(&self, parts: &[Vec<u8>], protocol: Protocol) -> Option<Vec<u8>> {
         let first = parts.first()?;
-        // `LATENCY GRAPH` fails on masters that have no samples for the event.
+        // `LATENCY GRAPH` fails at the masters that have not had the event.
         let is_missing = |error: &[u8]| matches!(self, Self::Text) && error.starts_with(b"ERR No samples");
         if let Some(error) =
             parts.iter().find(|part| wire::error_text(part).is_some_and(|error| !is_missing(error)))
@@ -113,7 +113,7 @@ impl Report {
     }
 }
 
-/// Splits an array or map into its encoded items.
+/// The bytes of each item of a list or a map.
 fn items(mut reply: &[u8]) -> Vec<&[u8]> {
     if !matches!(Token::take(&mut reply), Ok(Token::Array(_) | Token::Map(_))) {
         return Vec::new();
@@ -134,13 +134,13 @@ fn sum(numbers: impl Iterator<Item = i64>) -> i64 {
     numbers.fold(0, i64::saturating_add)
 }
 
-/// Makes an entry ID unique across `count` nodes.
+/// An id that no entry of another of `count` nodes has.
 fn unique(id: i64, node: usize, count: usize) -> i64 {
     id.wrapping_mul(count as i64).wrapping_add(node as i64)
 }
 
 fn role(roles: &[Value<'_>], reply: &mut Reply<'_>) {
-    // A master that replicates from `spec.source` reports itself as a replica.
+    // A master that follows `spec.source` answers as a replica does.
     let offset = |role: &Value<'_>| role.at(1).integer().unwrap_or_else(|| integer(role.at(4)).max(0));
     reply.array(3);
     reply.bulk(b"master");
@@ -148,8 +148,7 @@ fn role(roles: &[Value<'_>], reply: &mut Reply<'_>) {
     reply.array(0);
 }
 
-/// Merges `CONFIG GET`. A directive that differs between masters is an error if requested by name, and is
-/// omitted if matched by a pattern.
+/// A directive in which the masters differ is an error if the request names it, and is left out if a pattern matches it.
 fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut Reply<'_>) {
     let others: Vec<BTreeMap<_, _>> = maps
         .iter()
@@ -169,8 +168,7 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
             "replicaof" | "slaveof" => Vec::new(),
             "port" | "tls-port" if value != b"0" => port.to_string().into_bytes(),
             _ if !is_common || elsewhere().all(|other| *other == value) => value.to_vec(),
-            // Report the event classes enabled on every master. Applications read this at startup, and add
-            // the classes that they need.
+            // The events that all masters send. Applications read them at their start, and add those that they miss.
             "notify-keyspace-events" => value
                 .iter()
                 .copied()
@@ -178,8 +176,7 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
                 .collect(),
             _ if patterns.iter().any(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes())) => {
                 return reply.error(format!(
-                    "ERR the masters have different values of '{name}': query each master directly, or \
-                     set one value with CONFIG SET"
+                    "ERR the masters have different values of '{name}': ask each of them, or give all one value by CONFIG SET"
                 ));
             }
             _ => continue,
@@ -190,8 +187,7 @@ fn directives(maps: &[Value<'_>], patterns: &[Vec<u8>], port: u16, reply: &mut R
     found.iter().for_each(|(name, value)| reply.field(name).bulk(value));
 }
 
-/// Merges command logs, newest first. Entries get new IDs that increase with time and are stable across
-/// requests.
+/// The latest entries first. Their new ids grow with their times, and stay the same from one request to the next.
 fn commands(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     const IDS_PER_SECOND: i64 = 1 << 20;
     let mut entries = Vec::new();
@@ -214,7 +210,7 @@ fn commands(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     }
 }
 
-/// Merges ACL logs, newest first. The same denial on several nodes becomes one entry.
+/// The latest entries first. The same refusal at several nodes is one entry.
 fn refusals(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     struct Entry<'a> {
         bytes: &'a [u8],
@@ -257,7 +253,7 @@ fn refusals(logs: &[Vec<u8>], count: usize, reply: &mut Reply<'_>) {
     }
 }
 
-/// Merges `LATENCY LATEST`: for each event, the latest time and duration, the maximum, the sum and the count.
+/// For each event: its last time and duration, its longest duration, and the sum and the count of all.
 fn latest_latencies(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut events = BTreeMap::<_, Vec<_>>::new();
     reports
@@ -276,7 +272,7 @@ fn latest_latencies(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// Merges `LATENCY HISTORY`, keeping the longest duration in each second.
+/// The longest duration in each second.
 fn latency_history(histories: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut samples = BTreeMap::new();
     for sample in histories.iter().flat_map(Value::items) {
@@ -291,7 +287,7 @@ fn latency_history(histories: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// Merges `LATENCY HISTOGRAM`: the call count and cumulative buckets for each command.
+/// For each command: its calls, and how many of them took at most each duration.
 fn latency_histogram(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     let mut commands = BTreeMap::<_, (i64, BTreeMap<i64, i64>)>::new();
     for (name, report) in reports.iter().flat_map(pairs) {
@@ -319,7 +315,7 @@ fn latency_histogram(reports: &[Value<'_>], reply: &mut Reply<'_>) {
     }
 }
 
-/// Merges `MEMORY STATS`. Byte and key counts are summed, and ratios are averaged.
+/// Bytes and keys are added up. Of ratios, the mean is given.
 fn memory_stats(reports: &[&Value<'_>], reply: &mut Reply<'_>) {
     let mut fields: Vec<(&str, Vec<&Value<'_>>)> = Vec::new();
     for (name, value) in reports.iter().flat_map(|report| pairs(report)) {

@@ -16,13 +16,13 @@ use crate::freshness::Micros;
 use crate::net::Socket;
 use crate::pipeline::Pipeline;
 
-/// Maximum buffer capacity retained for reuse.
+/// The most bytes of a buffer that is kept for the next client.
 const KEPT_BYTES: usize = 32 * 1024;
 
-/// Maximum pipeline capacity retained for reuse.
+/// The most entries of a pipeline that is kept for the next client.
 const KEPT_ENTRIES: usize = 128;
 
-/// Identifies a client within its worker. Keys are reused, but IDs are not.
+/// Finds a client in its worker. A later client may have the same key, but never the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientRef {
     pub key: usize,
@@ -37,18 +37,17 @@ pub(super) enum Replies {
     SkipNext,
 }
 
-/// A connection's progress towards closing.
+/// How far the end of a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     Open,
-    /// The client has stopped sending. Its buffered requests still run.
+    /// The client sends nothing more. Its requests still run.
     Spent,
-    /// No new requests run. The connection closes once in-flight requests complete.
+    /// No further request runs. The connection ends after the open ones.
     Closing,
-    /// All replies are sent. The proxy drains input until the client closes, because closing with unread data
-    /// would reset the connection and lose replies.
+    /// All replies have left. The proxy reads until the client closes: unread bytes would make the system drop these replies.
     Leaving,
-    /// The connection is closed immediately.
+    /// The connection ends at once.
     Broken,
 }
 
@@ -66,22 +65,21 @@ pub(super) struct Client {
     pub is_parked: bool,
     pub last_command: Option<u16>,
     pub connected: Micros,
-    /// When the client last sent or received data.
+    /// When the client last sent or took something.
     pub active: Micros,
-    /// When the client last ran a script, which may have written undeclared keys.
+    /// When a script of this client last ran. It may have written keys that it did not name.
     pub ran_script: Micros,
-    /// A bitmap of the shards that the client has written to (shard index modulo 64), and the slot map that
-    /// the indices refer to.
+    /// A bit for each shard that the client has written to, by the shard's index modulo 64, and the map of these indices.
     shards_written: (u64, u64),
-    /// The bytes charged to this client in its worker's memory accounting.
+    /// The bytes that count for this client in its worker's memory.
     pub charged: usize,
-    /// The part of `charged` used by in-flight requests.
+    /// The part of them that its open requests take.
     pub charged_open: usize,
     /// When the first write since the last `WAIT` was sent.
     pub unconfirmed_since: Option<NonZeroU64>,
 }
 
-/// The values of `CLIENT SETNAME` and `CLIENT SETINFO`.
+/// What a client has said about itself.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pub name: Box<str>,
@@ -92,45 +90,45 @@ pub(super) struct Names {
 /// The state of transactions, subscriptions and client-side caching.
 #[derive(Default)]
 pub(super) struct Extras {
-    /// The client's dedicated node connections.
+    /// The links that belong to this client alone.
     pub links: Vec<LinkKey>,
     pub transaction: Option<Transaction>,
     pub watch: Option<Watch>,
     pub listening: Listening,
     pub tracking: Option<Tracking>,
-    /// The serial number of the dedicated connection that carried the last request.
+    /// The serial number of the own link that has got the last request.
     pub last_link: u64,
-    /// Whether connections or nodes have changed, so that subscriptions may need restoring.
+    /// Whether links or nodes have changed, so that subscriptions may be missing.
     pub needs_restoring: bool,
-    /// Whether `CLIENT UNBLOCK` was received during a cross-slot blocking pop.
+    /// Whether `CLIENT UNBLOCK` has come since a pop with keys of several slots began.
     pub is_unblocked: bool,
 }
 
-/// A client's buffers, held only while it has pending requests or replies.
+/// The buffers of a client while it has requests or replies.
 #[derive(Default)]
 pub(super) struct Busy {
     pub input: Vec<u8>,
-    /// The offset of the first unprocessed request in `input`.
+    /// The offset of the first request in `input` that was not taken yet.
     pub taken: usize,
     pub parser: RequestParser,
     pub request: Request,
     pub pipeline: Pipeline<Job>,
-    /// Request bytes that jobs hold on the heap, outside the pipeline.
+    /// The bytes of requests that their jobs hold outside the pipeline.
     pub request_bytes: usize,
-    /// The replies gathered so far for the parts of the first request, and their total size.
+    /// The replies to the earlier parts of the first request, and their bytes.
     pub gathered: (Vec<Vec<u8>>, usize),
     pub output: Vec<u8>,
-    /// The offset of the first unwritten byte in `output`.
+    /// The offset of the first byte in `output` that the system has not taken yet.
     pub sent: usize,
-    /// Whether the next request must wait until the pipeline is empty.
+    /// Whether the next request is taken only when the pipeline is empty.
     pub awaits_empty: bool,
-    /// What the current request is waiting for. The pipeline is empty during the wait.
+    /// What the present request waits for. The pipeline is empty meanwhile.
     pub wait: Option<Box<Wait>>,
-    /// Whether the current request has already waited for a complete slot map.
+    /// Whether the present request has waited for a map with all shards.
     pub has_awaited_shards: bool,
-    /// The ID of the master that received the last publishing request since the pipeline was last empty.
+    /// The id of the master that has got the last request that publishes, since the pipeline was last empty.
     pub published_at: Option<u64>,
-    /// Whether the current request's reply is suppressed (`CLIENT REPLY`).
+    /// Whether the present request gets no reply (`CLIENT REPLY`).
     pub is_muted: bool,
 }
 
@@ -168,7 +166,7 @@ impl Client {
         self.extras.get_or_insert_default()
     }
 
-    /// Advances to `phase`, unless the connection is already past it.
+    /// Moves the end of the connection on, never back.
     pub fn reach(&mut self, phase: Phase) {
         self.phase = self.phase.max(phase);
     }
@@ -178,14 +176,14 @@ impl Client {
         self.extras.as_deref().is_some_and(is)
     }
 
-    /// Records a write to the shard at index `shard` in `map`.
+    /// Records that a write goes to the shard with this index in this map.
     #[inline]
     pub fn note_write(&mut self, shard: usize, map: u64, now: Micros) {
         self.unconfirmed_since = self.unconfirmed_since.or(NonZeroU64::new(now));
         self.shards_written = (self.shards_written(map) | 1 << (shard % 64), map);
     }
 
-    /// A bitmap of the shards in `map` that the client may have written to.
+    /// The bits of the shards of this map that may have writes of the client.
     #[inline]
     pub fn shards_written(&self, map: u64) -> u64 {
         let (bits, under) = self.shards_written;
@@ -205,7 +203,7 @@ impl Extras {
 }
 
 impl Busy {
-    /// Whether all accepted requests have been answered and the replies flushed.
+    /// Whether all requests that were taken have their replies, and these have left.
     #[inline]
     pub fn is_answered(&self) -> bool {
         self.pipeline.is_empty() && self.wait.is_none() && self.output.is_empty()
@@ -221,13 +219,13 @@ impl Busy {
         self.input.len() + self.output.len() + self.request.memory() + self.open_memory()
     }
 
-    /// Memory used by in-flight requests and out-of-order replies.
+    /// The bytes of open requests, and of replies that wait for earlier ones.
     #[inline]
     pub fn open_memory(&self) -> usize {
         self.pipeline.memory() + self.request_bytes + self.gathered.1
     }
 
-    /// Resets idle buffers for reuse by another client.
+    /// Makes idle buffers fit for another client.
     #[inline]
     pub fn clear(&mut self) {
         self.request.trim();
@@ -237,7 +235,7 @@ impl Busy {
     }
 }
 
-/// Drops the first `count` bytes of a buffer, and releases excess capacity.
+/// Drops the first `count` bytes of a buffer. An empty buffer gives back unusual room.
 #[inline]
 pub(super) fn consume(buffer: &mut Vec<u8>, count: usize) {
     if count < buffer.len() {
@@ -247,8 +245,5 @@ pub(super) fn consume(buffer: &mut Vec<u8>, count: usize) {
     }
     if buffer.capacity() > 8 * KEPT_BYTES && count > 0 && buffer.len() < buffer.capacity() / 8 {
         buffer.shrink_to(KEPT_BYTES);
-    } else if count > 32 * KEPT_BYTES {
-        // The memory budget counts only the length, but the dropped bytes would stay resident.
-        buffer.shrink_to_fit();
     }
 }

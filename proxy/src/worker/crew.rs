@@ -1,4 +1,4 @@
-//! Lets other threads run closures on the workers (the "crew").
+//! How other threads have workers do something.
 
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};
@@ -9,13 +9,13 @@ use super::Worker;
 use crate::shared::lock;
 use crate::stats::Stats;
 
-/// The poll token that signals new mail.
+/// The token by which a worker learns of mail.
 pub(super) const WAKER: Token = Token(usize::MAX);
 
-/// A closure that a worker runs between event loop iterations.
+/// Something that a worker does between two turns.
 pub(super) type Mail = Box<dyn FnOnce(&mut Worker) + Send>;
 
-/// A handle to all workers.
+/// All workers.
 #[derive(Clone, Debug)]
 pub struct Crew(Arc<[(mpsc::Sender<Mail>, Waker)]>);
 
@@ -34,21 +34,21 @@ impl Crew {
         self.0.len()
     }
 
-    /// Runs a closure on one worker.
+    /// Has one worker do something.
     pub fn tell(&self, index: usize, errand: impl FnOnce(&mut Worker) + Send + 'static) {
         if let Some((sender, waker)) = self.0.get(index) {
-            // Workers only stop when the process exits.
+            // A worker ends only with the process.
             let _ = sender.send(Box::new(errand));
             let _ = waker.wake();
         }
     }
 
-    /// Runs a closure on every worker.
+    /// Has each worker do something.
     pub fn tell_all(&self, errand: impl Fn(&mut Worker) + Clone + Send + 'static) {
         (0..self.size()).for_each(|index| self.tell(index, errand.clone()));
     }
 
-    /// Runs `question` on every worker. The last worker to finish calls `then` with all results.
+    /// Asks each worker. The last one to answer calls `then` with all answers.
     pub fn ask_all<T: Send + 'static>(
         &self,
         question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
@@ -65,7 +65,7 @@ impl Crew {
         });
     }
 
-    /// The combined statistics of all workers.
+    /// The counts of all workers together.
     pub async fn stats(&self) -> Stats {
         let (sender, all) = tokio::sync::oneshot::channel();
         self.ask_all(|worker| worker.stats(), |answers| drop(sender.send(answers)));

@@ -1,4 +1,4 @@
-//! Routes a client's jobs to nodes.
+//! Sends the jobs of a client, each to the node that should run it now.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use super::job::{Finish, Job, Route, Then};
 use super::link::{Expect, Lane};
 use super::links::Unready;
 use super::login::{is_login_refused, log_out};
-use super::resending;
 use super::script_errors::check_ahead;
 use super::serve::Serve;
 use super::split_transaction::smaller_jobs;
@@ -26,15 +25,13 @@ use crate::stats::Failure;
 use crate::view::{Node, Shard, View};
 use crate::wire;
 
-/// How long a job waits while a node rejects the client's credentials. A new node receives its users within
-/// this time.
+/// How long a job waits while a node refuses the client's login. A new node gets its users within this time.
 const LOGIN_PATIENCE: Micros = 1_000_000;
 
-/// How long a read on the master keeps a key marked as recently used. The LRU clock has one-second
-/// resolution.
+/// How long a read at the master keeps a key from being evicted as unused. The clock of LRU counts seconds.
 const USE_LASTS: Micros = 1_000_000;
 
-/// The result of trying to send the next job.
+/// What became of the next job.
 enum Step {
     Sent { to_replica: bool },
     Waits,
@@ -61,7 +58,7 @@ impl Serve<'_> {
         }
     }
 
-    /// Splits the next job after its node rejected it as cross-slot, or rejected part of a transaction.
+    /// Takes the next job apart, after its node has refused keys of several slots, or a part of a transaction.
     #[cold]
     fn split_next(&mut self, view: &View) {
         let Some(Next { job, .. }) = self.busy.pipeline.next(view.map) else { return };
@@ -90,8 +87,7 @@ impl Serve<'_> {
     }
 }
 
-/// Passes the replaced job's continuation on to `parts`, since that job may itself be part of a split
-/// request.
+/// Has the joined reply of `parts` used like that of the job that they replace, which may be a part itself.
 fn hand_over(job: &mut Job, parts: &mut [(Job, Access)]) {
     let count = parts.len();
     if let Some((last, _)) = parts.last_mut().filter(|_| !matches!(job.then, Then::Reply))
@@ -147,9 +143,6 @@ impl Hub {
         let profile = more.and_then(|more| more.profile.as_deref());
         let lane = if profile.is_some() { Lane::Check } else { lane };
         match self.link(client, profile, node, lane) {
-            Ok(_) if more.is_some_and(|more| !more.resend.allows(node)) => {
-                Step::Ends(resending::refuse(next.job))
-            }
             Ok(link) => {
                 let serial = self.links.all.get(link).map_or(0, |link| link.serial);
                 if more.and_then(|more| more.watched_on).is_some_and(|watching| watching != serial) {
@@ -161,7 +154,7 @@ impl Hub {
                 self.write(link, client, &mut next);
                 Step::Sent { to_replica: false }
             }
-            // Fail fast only if the master is unresponsive. An isolated master may still serve reads.
+            // Only for a silent master: an isolated one may serve reads.
             Err(Unready::Soon)
                 if !node.answers.load(Relaxed)
                     && let Some(error) = self.refuse_in_outage(next.job) =>
@@ -172,7 +165,7 @@ impl Hub {
         }
     }
 
-    /// Decides what to do with a returned job. `None` means retry it now.
+    /// What becomes of a job that has come back, if it is not sent again now.
     #[cold]
     fn hold_back(&mut self, client: &Client, view: &View, job: &mut Job) -> Option<Step> {
         let is_over = self.now.saturating_sub(job.since) >= self.max_wait;
@@ -199,7 +192,7 @@ impl Hub {
         self.refuse_in_outage(job).map(Step::Ends).or_else(|| pauses.then_some(Step::Waits))
     }
 
-    /// A connection to a replica that may serve this read. Until one is ready, the read goes to the master.
+    /// The link to a replica that may answer a read. While it is not ready, the master answers.
     fn replica_link(&mut self, client: &mut Client, shard: &Shard, next: &Next<'_, Job>) -> Option<usize> {
         if next.job.more.as_ref().is_some_and(|more| more.returns > 0) {
             return None;
@@ -216,7 +209,7 @@ impl Hub {
         self.link(client, None, replica, Lane::Replica).ok()
     }
 
-    /// Whether this read must go to the master to refresh the keys' LRU/LFU statistics.
+    /// Whether the master must answer this read, so that it sees that the keys are in use.
     fn is_use_due(&self, keys: &[u64]) -> bool {
         let seen = &self.shared.read_at_master;
         let is_due = keys.iter().any(|key| self.now.saturating_sub(seen.last(&[*key])) > USE_LASTS);
@@ -226,7 +219,7 @@ impl Hub {
         is_due
     }
 
-    /// Queues a job on a node connection.
+    /// Adds a job to a link.
     #[inline]
     fn write(&mut self, index: usize, client: &Client, next: &mut Next<'_, Job>) {
         let Some(link) = self.links.writable(index) else { return };
@@ -268,7 +261,7 @@ impl Hub {
         link.counts.1 += u64::from(!next.access.writes && !next.access.keys.is_empty());
     }
 
-    /// Decides what to do with a job that has no usable connection.
+    /// What becomes of a job that has no link.
     #[cold]
     fn unready(&mut self, client: &mut Client, job: &mut Job, why: Unready) -> Step {
         let waited = self.now.saturating_sub(job.since);
@@ -306,7 +299,7 @@ impl Hub {
     }
 }
 
-/// The `EXEC` reply for a changed watched key. Also used when the proxy cannot tell whether the key changed.
+/// The reply to `EXEC` after a watched key has changed. The proxy gives it also when it cannot know.
 fn aborted(client: &Client) -> Vec<u8> {
     wire::reply(client.protocol(), |reply| reply.nil_array())
 }

@@ -1,8 +1,7 @@
-//! Worker state shared by all of its clients.
+//! The part of a worker that all its clients use.
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use kv_core::slot::SlotSet;
 use mio::Registry;
@@ -18,26 +17,26 @@ use crate::shared::{Shared, lock, micros};
 use crate::stats::Stats;
 use crate::view::View;
 
-/// Maximum bytes per socket read.
+/// The most bytes that are read from a socket at once.
 const PIECE: usize = 64 * 1024;
 
-/// The shutdown phase.
+/// How far the end of the process has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Each client is closed as soon as it has no request in flight.
+    /// A client is closed at a moment when it has no open request.
     Gentle,
-    /// New requests are no longer read, which forces clients to become idle.
+    /// New requests are not taken any more, so that such a moment comes.
     Firm,
 }
 
 pub(super) struct Hub {
     pub shared: Arc<Shared>,
-    /// A per-worker copy, so that threads do not contend on a shared reference count.
+    /// A copy, so that threads do not count references to one view for each request.
     pub view: Rc<View>,
     /// The time of the last poll, or of the last read from a node.
     pub now: Micros,
     pub max_wait: Micros,
-    /// The slots for which requests fail fast. See `outage.rs`.
+    /// The slots for which no request waits, see `outage.rs`.
     pub given_up: SlotSet,
     pub slow_log_over: Micros,
     pub links: Links,
@@ -45,32 +44,29 @@ pub(super) struct Hub {
     pub publishing: Publishing,
     pub stats: Stats,
     pub random: fastrand::Rng,
-    /// The clients that are ready to be served.
+    /// The clients that get a turn next.
     pub queue: Vec<ClientRef>,
-    /// The clients waiting for a node. They are retried every few milliseconds.
+    /// The clients that wait for a node. They get a turn every few milliseconds.
     pub parked: Vec<ClientRef>,
-    /// Buffers released by idle clients, kept for reuse.
+    /// The buffers that idle clients have given back.
     #[expect(clippy::vec_box, reason = "the boxes move to clients and back")]
     pub spare: Vec<Box<Busy>>,
     pub scratch: Box<[u8]>,
-    /// Memory used by this worker's clients, in bytes.
+    /// The bytes that the clients of this worker hold.
     pub memory: usize,
-    /// The part of `memory` used by in-flight requests.
+    /// The part of them that open requests take.
     pub open_memory: usize,
-    /// This worker's share of the memory budget.
+    /// This worker's part of `maxMemory`.
     pub most_memory: usize,
-    /// When a reply was last discarded for lack of memory.
-    pub discarded_at: Option<Micros>,
-    /// Until this time, the nodes are assumed to require a password.
+    /// Until then the nodes are taken to need a password.
     pub closed_until: Micros,
-    /// Until this time, cross-slot commands are split even with a single shard, because that shard recently
-    /// rejected one.
+    /// Until then commands with keys of several slots are taken apart, even for a single shard: it has refused one.
     pub splits_until: Micros,
     pub ending: Option<Ending>,
     pub crew: Crew,
-    /// This worker's index.
+    /// The place of this worker in the crew.
     pub index: usize,
-    /// Cache from client ID to slab key.
+    /// The keys of clients that were looked for by id.
     pub found: foldhash::HashMap<u64, usize>,
     last_client: u64,
 }
@@ -101,8 +97,7 @@ impl Hub {
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
-            most_memory: shared.memory_budget.load(Relaxed) / config.threads,
-            discarded_at: None,
+            most_memory: config.max_memory / config.threads,
             closed_until: 0,
             splits_until: 0,
             ending: None,
@@ -114,13 +109,13 @@ impl Hub {
         }
     }
 
-    /// Allocates a client ID that [`Self::worker_of`] maps back to this worker.
+    /// An id from which [`Self::worker_of`] finds this worker.
     pub fn next_client_id(&mut self) -> u64 {
         self.last_client += 1;
         self.last_client * self.crew.size() as u64 + self.index as u64
     }
 
-    /// The index of the worker that owns a client ID.
+    /// The worker that would have the client with this id.
     pub fn worker_of(&self, client: u64) -> usize {
         (client % self.crew.size() as u64) as usize
     }

@@ -1,5 +1,4 @@
-//! A job is a request to a single node. A client request maps to one job, or to several whose replies are
-//! merged.
+//! A request on its way to one node. A client's request is one job, or several whose replies are joined.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,7 +9,6 @@ use smallvec::SmallVec;
 use super::blocking::{Blocking, Read};
 use super::flush::Flushed;
 use super::login::{Greeting, Profile};
-use super::resending::Resend;
 use super::split_transaction::Part;
 use crate::freshness::Micros;
 use crate::plan::{Merge, Pops};
@@ -21,81 +19,80 @@ use crate::view::Node;
 /// Where a job goes.
 #[derive(Clone, Debug)]
 pub(super) enum Route {
-    /// To the shard that owns this slot.
+    /// To the shard of this slot.
     Slot(Slot),
     /// To any master.
     Any,
-    /// To any master, on a link used only for checking credentials.
+    /// To any master, on a link that only checks logins.
     Login,
-    /// To a specific node, which is skipped if unresponsive.
+    /// To this node. A node that does not answer is left out.
     Node(Arc<Node>),
 }
 
-/// What to do with a job's reply.
+/// What the reply to a job is for.
 #[derive(Debug)]
 pub(super) enum Then {
-    /// Send it to the client.
+    /// The client gets it.
     Reply,
-    /// Send it to the client as an unsolicited message or invalidation.
+    /// The client gets it, but has not asked: a message or an invalidation.
     Push,
-    /// Store it for a later job.
+    /// A later job needs it.
     Gather,
-    /// Finish the request using this reply and the stored ones.
+    /// It completes the gathered replies.
     Finish(Box<Finish>),
 }
 
-/// How to finish a request once all of its jobs have replied.
+/// What the proxy does with the replies to the jobs of a request.
 #[derive(Debug)]
 pub(super) enum Finish {
     Merge {
         merge: Merge,
         writes: bool,
     },
-    /// This is the last of `count` jobs that replaced one part of a request. Their merged replies become that
-    /// part's reply.
+    /// The reply is that to the last of `count` jobs that have replaced a part of a request. Joined, they are the part's reply.
     Rejoin {
         count: usize,
         merge: Merge,
         writes: bool,
         then: Then,
     },
-    /// The reply shows whether the nodes accept clients without a password.
+    /// The reply tells whether the nodes let clients in without a password.
     Implicit,
-    /// On success, switch the client to this profile.
+    /// If the reply is no error, the client gets this profile.
     Become {
         profile: Rc<Profile>,
         greeting: Greeting,
     },
-    /// The reply shows whether the nodes have databases other than 0.
+    /// The reply tells whether the nodes have databases other than 0.
     Databases,
-    /// The last reply of a flush round.
+    /// The reply completes those to a flush of these shards.
     Flush(Flushed),
-    /// The reply to one part of a split transaction.
+    /// The reply is that to a part of a transaction.
     Part,
-    /// The replies give the last IDs of this read's streams.
+    /// The replies show where the streams of this read end.
     Read(Box<Read>),
-    /// If the reply is empty, continue with the next part of a blocking pop.
+    /// Unless the reply has an element, the next part of a blocking pop follows.
     Pops(Box<Pops>),
     Multi,
     Watch,
-    /// On success, the client may run this command on the proxy.
+    /// If the reply is no error, the client may run this command at the proxy.
     Permit(Vec<Vec<u8>>),
-    /// The reply shows whether the user has permission for this request.
+    /// The reply tells whether the user has the right to this request.
     Right(&'static str),
 }
 
-/// A job's boolean properties.
+/// The properties of a job that are either so or not.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Traits {
     /// A replica may answer.
     pub for_replicas: bool,
-    /// The job needs a link dedicated to its client.
+    /// The job needs a link of the client's own.
     pub on_own_link: bool,
-    /// The job may block on the node indefinitely.
+    /// The node may let the job wait for any time.
     pub blocks: bool,
     /// The job runs a script.
     pub runs_script: bool,
-    /// The job has several keys, and can be split if the node rejects it as cross-slot.
+    /// The job has several keys, and can be taken apart if the node refuses them together.
     pub can_split: bool,
     /// The client wants no reply.
     pub is_muted: bool,
@@ -109,49 +106,47 @@ pub(super) struct Job {
     pub traits: Traits,
     /// The id of the client's command.
     pub command: u16,
-    /// When the proxy received the request.
+    /// When the proxy took the request.
     pub since: Micros,
-    /// The failure category to count if the reply is an error.
+    /// Who is to blame if the reply is an error.
     pub failure: Failure,
     pub more: Option<Box<More>>,
 }
 
-/// Rarely used job fields.
+/// What only few jobs have.
 #[derive(Debug, Default)]
 pub(super) struct More {
     /// For a transaction, the number of commands between `MULTI` and `EXEC`.
     pub queued: Option<u32>,
-    /// Which part of a split transaction this job is.
+    /// For a part of a transaction that is split, which one.
     pub part: Option<Part>,
-    /// For a transaction after `WATCH`, the serial number of the link that holds the watch.
+    /// For a transaction after `WATCH`, the serial number of the link that watches.
     pub watched_on: Option<u64>,
-    /// Retry state for a blocking command.
+    /// For a blocking command, how it is sent again.
     pub blocking: Option<Blocking>,
-    /// The SHAs of the scripts that the job calls.
+    /// The scripts that the job names.
     pub scripts: Vec<Sha>,
-    /// A request to send first. Its reply is ignored.
+    /// A request to send before, whose reply does not count.
     pub preface: Option<Vec<u8>>,
-    /// A request to send afterwards. Its reply is ignored.
+    /// A request to send afterwards, whose reply does not count.
     pub postscript: Option<Vec<u8>>,
-    /// A script's error, held while the proxy checks whether it is really a refusal by the node.
+    /// The error of a script, while the node is asked whether it is a refusal.
     pub unchecked: Option<Vec<u8>>,
-    /// The ID of the first node that received this read and failed to answer.
+    /// The id of the first node that has got this read and has given no answer.
     pub lost_at: Option<u64>,
-    /// Where this read may be retried after a node failed to answer it.
-    pub resend: Resend,
-    /// The link profile to use instead of the client's current one.
+    /// The profile of the link, if it is not the client's present one.
     pub profile: Option<Rc<Profile>>,
-    /// Number of times that the job was returned without running.
+    /// How often the job has come back without running.
     pub returns: u32,
-    /// When the job was last retried.
+    /// When the job was last sent again.
     pub resent: Micros,
-    /// Retry at this time, or as soon as the slot map differs from this one.
+    /// The job is sent again at this time, or as soon as the map is another than this one.
     pub paused: (Micros, u64),
-    /// The redirect target, and whether it requires `ASKING`.
+    /// The node that a redirection has named, and whether it needs `ASKING`.
     pub redirect: Option<(Arc<Node>, bool)>,
-    /// Whether the node rejected the job as cross-slot.
+    /// Whether the node has refused keys of several slots.
     pub must_split: bool,
-    /// Why the job was last returned.
+    /// Why the job last came back.
     pub cause: String,
 }
 
@@ -160,29 +155,22 @@ impl Job {
         self.more.get_or_insert_default()
     }
 
-    /// Heap memory used by the request, if it does not fit inline.
+    /// The bytes of the request that are not inside the job.
     #[inline]
     pub fn spilled(&self) -> usize {
         if self.request.spilled() { self.request.capacity() } else { 0 }
     }
 
-    /// Whether the client's request can proceed without this job if no link is available.
+    /// Whether the client's request goes on without the reply if no link is to be had.
     pub fn is_optional(&self) -> bool {
         matches!(&self.then, Then::Finish(finish) if matches!(**finish, Finish::Right(_)))
-    }
-
-    /// Whether the job only waits for data, or is a check by the proxy itself. Neither puts load on a node.
-    pub fn is_probe_or_wait(&self) -> bool {
-        self.traits.blocks
-            || matches!(self.route, Route::Login)
-            || self.more.as_ref().is_some_and(|more| more.profile.is_some())
     }
 
     pub fn is_transaction(&self) -> bool {
         self.more.as_ref().is_some_and(|more| more.queued.is_some())
     }
 
-    /// Parses the request's arguments. For a transaction, parses only the first request.
+    /// The words of the request, or of the first one of a transaction.
     pub fn words(&self) -> Vec<&[u8]> {
         let mut request = kv_data::resp::Request::default();
         let limits = kv_data::resp::Limits::trusted(usize::MAX);

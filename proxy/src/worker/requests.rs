@@ -1,4 +1,4 @@
-//! Turns client requests into jobs.
+//! Makes jobs of a client's request.
 
 use std::rc::Rc;
 
@@ -20,11 +20,11 @@ use crate::table::{Command, unknown_command};
 use crate::view::View;
 use crate::wire;
 
-/// Larger requests use a dedicated link. They would delay other clients, and a node closes the connection if
-/// a request exceeds its `proto-max-bulk-len`, whose minimum is this value.
+/// Larger requests go on a link of the client's own. They would hold up others, and a node closes the connection of a request above
+/// its `proto-max-bulk-len`, which is at least this.
 pub(super) const LARGE: usize = 1 << 20;
 
-/// `DEBUG` subcommands whose first argument is a key.
+/// The subcommands of `DEBUG` whose next word is a key.
 const DEBUG_OF_KEY: [&str; 6] = ["object", "digest-value", "listpack", "quicklist", "sdslen", "htstats-key"];
 
 /// The keys of a request.
@@ -37,7 +37,7 @@ pub(super) struct Keys {
 }
 
 impl Serve<'_> {
-    /// Processes one request.
+    /// Takes one request.
     #[inline]
     pub fn take(&mut self, asked: Asked<'_>) -> Result<(), Later> {
         let view = Rc::clone(&self.hub.view);
@@ -79,7 +79,7 @@ impl Serve<'_> {
             return Ok(());
         }
         if command.handling != Handling::Forward && !view.kind.is_kv && may_split_error(command, args) {
-            self.refuse("ERR the proxy does not accept a script with a backslash in its #! line");
+            self.refuse("ERR the proxy takes no script with a backslash in its #! line");
             return Ok(());
         }
         if command.is_special
@@ -189,14 +189,14 @@ impl Serve<'_> {
         Keys { slot, are_together, access }
     }
 
-    /// Sends a request to the shard that owns its keys.
+    /// Sends a request to the shard of its keys.
     #[inline]
     fn forward(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         let args = asked.args;
         let keys = self.keys(command, args);
         let blocks = command.blocks && may_block(command, args);
         let on_own_link = blocks || asked.bytes.len() > LARGE;
-        // A keyless script may be redirected to another shard, and later requests must not overtake it.
+        // Such a script may be sent on to another shard, and later requests must not overtake it.
         if on_own_link || (keys.slot.is_none() && command.runs_script && !view.is_one_server()) {
             self.alone()?;
         }
@@ -210,11 +210,10 @@ impl Serve<'_> {
                 self.begin_pops(view, command, args);
                 return Ok(());
             }
-            // The operator does not migrate slots away from a single shard while it receives cross-slot
-            // requests.
+            // The operator moves no slot away from a single shard that gets keys of several slots together.
             let may_split = view.kind.is_spread || self.hub.splits_until > self.hub.now;
             let is_whole = view.is_one_server() && !(split.is_some() && may_split);
-            // Cluster replicas reject cross-slot requests.
+            // A replica of a cluster takes only keys of one slot together.
             let suits_replicas =
                 for_replicas && view.kind.is_cluster && matches!(split, Some(Split::Values | Split::Count));
             if !is_whole || suits_replicas {
@@ -234,7 +233,7 @@ impl Serve<'_> {
             on_own_link,
             blocks,
             runs_script: command.handling == Handling::Script,
-            // Keys that share a slot now may not after the key groups change.
+            // Keys of one slot may be in several after a change of key groups.
             can_split: keys.access.keys.len() > 1
                 && !blocks
                 && matches!(command.handling, Handling::Split(_)),
@@ -250,7 +249,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Submits a command that needs more than routing.
+    /// Submits the job of a command that needs more than its route.
     fn submit_special(&mut self, command: &Command, args: Args<'_>, mut job: Job, access: Access) {
         if job.traits.blocks {
             return self.submit_blocking(command, args, job, access);
@@ -278,7 +277,7 @@ impl Serve<'_> {
             && !self.client.is_in_transaction()
     }
 
-    /// Splits a cross-slot request into jobs.
+    /// The jobs for a request with keys of several slots.
     pub fn parts(
         &self,
         how: Split,
@@ -314,10 +313,9 @@ impl Serve<'_> {
         combine: Combine,
     ) -> Result<(), Later> {
         self.alone()?;
-        // Applications load their scripts at startup. Shards that are down can be skipped, because the proxy
-        // loads missing scripts on demand.
+        // Applications load their scripts when they start. The proxy loads them again where they are missing.
         let may_skip = command.name == "script|load";
-        // Kill a running script immediately, even if another shard is missing.
+        // A script that runs is killed at once, also while another shard is missing.
         let kills = matches!(command.handling, Handling::Urgent(Combine::AnySuccess));
         if !may_skip && !kills && self.refuses_partial_answer()? {
             return Ok(());
@@ -379,7 +377,7 @@ impl Serve<'_> {
         Ok(())
     }
 
-    /// Clears the proxy's script cache after `SCRIPT FLUSH`.
+    /// Forgets all scripts, after the nodes have.
     pub fn forget_scripts(&mut self) {
         *lock(&self.hub.shared.scripts) = Scripts::default();
         self.hub
@@ -387,10 +385,9 @@ impl Serve<'_> {
             .tell_all(|worker| worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear()));
     }
 
-    /// Caches the script source in a request. If the request refers to a cached script by SHA, returns that
-    /// SHA.
+    /// Keeps the text of a script that a request brings. Returns the name of the script that a request asks for, if it is kept.
     pub fn note_script(&mut self, command: &Command, args: Args<'_>) -> Option<Sha> {
-        // Check now, so that a script loaded later in the pipeline is not visible to this request.
+        // A text that a later request of the pipeline brings must not count.
         let known = |name| scripts::sha(name).filter(|sha| lock(&self.hub.shared.scripts).has(sha));
         let text = match command.name.as_str() {
             "evalsha" | "evalsha_ro" => return known(args.at(1)),
@@ -407,7 +404,7 @@ impl Serve<'_> {
     }
 }
 
-/// Whether this request may block. Stream reads block only with the `BLOCK` option.
+/// Whether a request of a blocking command may wait. Reads of streams do so only with the option `BLOCK`.
 fn may_block(command: &Command, args: Args<'_>) -> bool {
     !command.name.starts_with("xread") || plan::blocking::block_option(args).is_some()
 }

@@ -1,4 +1,4 @@
-//! Subscriptions and `MONITOR` across shards and link failures.
+//! Subscriptions and `MONITOR`, over all shards and through lost links.
 
 use crate::support::{Proxy, Server, key_of, until};
 

@@ -1,4 +1,4 @@
-//! Atomicity of `MULTI` and `WATCH` transactions.
+//! `MULTI` and `WATCH` run whole or not at all.
 
 use crate::support::{Proxy, Server};
 

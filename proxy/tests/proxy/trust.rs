@@ -1,4 +1,4 @@
-//! A client must not be able to forge a node's errors, affect shared links, or bypass the nodes' ACLs.
+//! What a client says is never the word of a node, changes no link of others, and gets it nothing that the nodes refuse.
 
 use std::net::TcpListener;
 
@@ -99,7 +99,7 @@ fn a_read_under_which_two_masters_have_died_goes_to_no_third() {
     let proxy = Proxy::launch(&[first.port, second.port, third.port], "maxWait: 1m");
     proxy.until_readiness("ok");
     let mut client = proxy.client();
-    // Pausing writes blocks this read without affecting the proxy's probes.
+    // A pause of writes holds this read, and leaves the proxy's own questions alone.
     first.client().expect("CLIENT PAUSE 600000 WRITE", "OK");
     client.send("PFCOUNT a");
     for (master, next) in [(&first, &second), (&second, &third)] {

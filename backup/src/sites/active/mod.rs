@@ -1,15 +1,14 @@
-//! The cross-site replicator in active-active mode. It pulls writes from all peer sites, whose own
-//! replicators pull from this site. The requests are defined in [`kv_crdt::protocol`].
+//! The link of an active-active site. It brings the writes of all other sites here; their links bring ours there. The requests are
+//! those of [`kv_crdt::protocol`].
 //!
-//! One task polls the local masters and tells them how far this site has caught up with its peers. Each peer
-//! has its own task, so an unreachable site does not delay the others. That task checks compatibility,
-//! imports users and function libraries, and runs one follower per peer shard.
+//! One task asks the own masters, and tells them how far the site has heard the others. For each other site a task checks that it fits, takes
+//! over its users and libraries, and runs a follower for each of its shards. So a site that is away delays no other.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `follow`, `sort` | turning a shard's stream into batches of updates for the local shards |
-//! | `merge`, `order`, `aside` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
-//! | `judge` | compatibility checks and replication progress |
+//! | `follow`, `sort` | a shard's stream becomes batches of updates for the own shards |
+//! | `merge`, `order`, `aside` | slots that are behind are merged with copies, last with those of sites that evict; those that fail wait |
+//! | `judge` | whether two sites fit, and up to when one has the writes of the other |
 
 mod aside;
 mod follow;
@@ -41,26 +40,26 @@ use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::state::{self, lock};
 
-/// Poll intervals for the local masters and for a peer's masters.
+/// The pause between two questions to the own masters, and to those of another site.
 const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(500));
 
-/// How often to send replication progress to the local masters.
+/// How often the own masters are told what was heard.
 const TELLING: Duration = Duration::from_secs(1);
 
-/// A peer site, and the state that its tasks share with the local site's task.
+/// Another site, and what its tasks share with that of this site.
 struct Source {
     link: Arc<Link>,
-    /// The latest state of each local master that replied.
+    /// What the own masters have last said. Those that fail are missing.
     own: watch::Receiver<Arc<[State]>>,
-    /// Progress per peer shard.
+    /// By the shard of that site.
     progress: Mutex<BTreeMap<u16, Progress>>,
-    /// The local masters' terms when they last received the libraries that they need from this peer.
+    /// The terms under which the own masters have last got the libraries that they need of that site.
     offered: Mutex<BTreeMap<u16, String>>,
-    /// Whether any of the peer's masters last reported that it may evict keys.
+    /// Whether any of its masters has last said that it may evict.
     may_evict: AtomicBool,
-    /// The sites whose copies are preferred if this peer may evict.
+    /// The other sites whose copies come first in that case.
     preferred: Mutex<Vec<Preferred>>,
-    /// Held while a large copy from any site is decompressed and merged.
+    /// Held while a long copy of any site is unpacked and merged.
     unpacking: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -74,14 +73,14 @@ impl Source {
     }
 }
 
-/// Builds a command that the master rejects if its term differs from the one in `state`.
+/// A command that a master refuses unless it still has the term of this state.
 fn command(master: &OwnMaster, word: &str, state: &State) -> Command {
     let mut command = master.command(word);
     command.arg(&state.term);
     command
 }
 
-/// Runs the replicator forever.
+/// Runs the link for ever.
 pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec<Arc<Link>>) {
     let (publish, unpacking) = (watch::Sender::default(), Arc::default());
     let source = |link| {
@@ -102,7 +101,7 @@ pub(super) async fn keep(state: Arc<state::State>, nodes: Arc<Nodes>, links: Vec
     tokio::join!(tend(&state, OwnMasters::new(nodes), &publish, &sources), join_all(reading));
 }
 
-/// Polls the local masters, sends them the replication progress, and updates the report.
+/// Looks after this site.
 async fn tend(
     state: &state::State,
     mut masters: OwnMasters,
@@ -110,7 +109,7 @@ async fn tend(
     sources: &[Arc<Source>],
 ) {
     let (problems, mut told) = (Problems::default(), Instant::now());
-    // The newest point reached for each peer. Lag is measured from there.
+    // The lag of a site grows from here while nothing newer is known.
     let mut newest = BTreeMap::new();
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
@@ -140,7 +139,7 @@ async fn tend(
             };
             *lock(&source.preferred) = others.map(describe).collect();
         }
-        // Notify waiting masters immediately, so that a site reported as in sync accepts all writes.
+        // So a site that is reported as in sync takes all writes.
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
         if is_awaited || told.elapsed() >= TELLING {
             told = Instant::now();
@@ -164,7 +163,7 @@ async fn tell(masters: &mut OwnMasters, own: &[State], heard: &Heard) -> Result<
     join_all(telling).await.into_iter().collect()
 }
 
-/// Polls a peer site, manages its followers, and imports its users and libraries.
+/// Looks after another site.
 async fn read(source: &Arc<Source>) {
     let (link, mut followers, mut libraries) = (&source.link, Followers::default(), Libraries::default());
     let (mut masters, mut theirs) =
@@ -195,8 +194,8 @@ async fn read(source: &Arc<Source>) {
     }
 }
 
-/// If the peer is the primary, copies its first shard's libraries to all local shards. If the local site is
-/// the primary and has lost its libraries, recovers them from the peer.
+/// Gives all own shards the libraries of the first shard of this site, if it is the primary. If it is not, it may have those that the own
+/// primary has lost.
 async fn take_libraries(
     masters: &mut OwnMasters,
     theirs: &mut PeerMasters,
@@ -222,7 +221,7 @@ async fn take_libraries(
         return Ok(());
     };
     let payload = source.libraries().await?;
-    // A primary that started empty must not wipe out the last remaining copies.
+    // A primary that has started empty must not take the last copies away.
     if payload == dump_libraries(&[]) && !have_changed {
         return Ok(());
     }

@@ -1,21 +1,20 @@
-//! Decides which site's copies to merge first. Does no I/O.
+//! Which site's copies are merged first. Pure.
 //!
-//! A copy includes the dots of keys that its sender has evicted, but not their values, and those dots are
-//! never requested from another site afterwards. Sites that may evict therefore go last.
+//! A copy brings the dots of what its sender has evicted, and no values for them. No other site is asked for those afterwards. So sites
+//! that may evict come last.
 
 use std::time::{Duration, Instant};
 
-/// How long to wait for a failing site. After a network partition, sites do not all become reachable at the
-/// same time.
+/// For how long a site that fails is waited for. After a partition, not all are reached again at the same moment.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Maximum wait for any site. Its new writes may depend on the very writes that are missing.
+/// For how long any site is waited for. Its new writes may need the very ones that are missing.
 const LONGEST: Duration = Duration::from_secs(300);
 
-/// A peer site that is not known to evict.
+/// Another site, which is not known to evict.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Preferred {
-    /// The time up to which the local site has all of this peer's writes.
+    /// Up to when this site has all that it had.
     pub reached: Option<Instant>,
     pub fails: bool,
 }

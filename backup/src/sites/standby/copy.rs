@@ -1,8 +1,7 @@
-//! Copies slots to the standby site from a snapshot of their shard at the primary site.
+//! Copies slots from a snapshot of their shard at the primary.
 //!
-//! The snapshot is first downloaded to the scratch directory. Once it is complete and confirmed, it replaces
-//! the old keys, a few slots per transaction. The standby thus keeps serving its old data in the meantime,
-//! and if the primary is lost, each slot has either its old or its new contents.
+//! The snapshot goes to the scratch folder first. Only when it is whole and confirmed does it replace the old keys, a few slots in each
+//! transaction. So the standby serves its old data meanwhile, and a primary that is lost leaves each slot either old or new.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,14 +25,13 @@ use super::follow::Follower;
 use crate::error::{Error, Result};
 use crate::sites::own::OwnMaster;
 
-/// Approximate number of old keys deleted per transaction, unless a single slot has more. Old keys may far
-/// outnumber the new ones.
+/// About how many old keys one transaction deletes, unless a slot has more. They may be many more than the new ones.
 const OLD_KEYS: u64 = 2000;
 
-/// A slot larger than this is written in several transactions, and is incomplete until the last one.
+/// A slot with more bytes comes in several transactions, and lacks keys in between.
 const LARGE: u64 = 4 << 20;
 
-/// Timeout for the source's replicas to confirm the snapshot's offset.
+/// For how long the replicas of the source may take to confirm the offset of its snapshot.
 const CONFIRMING: Duration = Duration::from_secs(15);
 
 /// Commands in the spool for one slot and database.
@@ -43,7 +41,7 @@ struct Run {
     length: u64,
 }
 
-/// One `RESTORE` command per key in a snapshot, indexed by slot.
+/// A `RESTORE` for each key of a snapshot, to be found by slot.
 struct Spool {
     file: File,
     runs: BTreeMap<Slot, Vec<Run>>,
@@ -91,15 +89,15 @@ impl Spool {
 /// Writes slots to one shard of the standby.
 struct Writer<'a> {
     master: &'a mut OwnMaster,
-    /// Template with the fields common to all batches.
+    /// What all batches have in common.
     model: &'a Batch,
-    /// The shard's current replication positions.
+    /// The positions that the shard has.
     places: Places,
-    /// Maximum number of slots per batch.
+    /// The most slots in one batch.
     most_slots: u64,
     slots: SlotSet,
     commands: Vec<u8>,
-    /// Number of parts of the current slot sent so far.
+    /// How many parts of the present slot were sent.
     parts: u32,
 }
 
@@ -154,7 +152,7 @@ impl Follower {
             if is_last {
                 break;
             }
-            // Polling too fast yields small pieces, each of which costs the node an event loop iteration.
+            // A node that is asked too soon answers with small pieces, each of which costs it a turn.
             if bytes.len() < PIECE / 8 {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -200,7 +198,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Waits until everything in the snapshot would survive a failover, then returns the source's state.
+    /// Waits until a failover keeps all that the snapshot has. Returns the state of the source then.
     async fn confirm(&mut self, before: &Status, start: &SnapshotStart, kept: Option<u64>) -> Result<Status> {
         let position = Position { replid: start.replid.clone(), ..before.position(start.offset, start.db) };
         let began = Instant::now();
@@ -216,8 +214,7 @@ impl Follower {
             }
         }
         Err(self.link.peer.unreachable(format_args!(
-            "shard {} cannot resume replication from its snapshot; if this persists, raise \
-             repl-backlog-size at that site",
+            "shard {} does not continue its snapshot; if this stays, raise repl-backlog-size there",
             before.shard
         )))
     }

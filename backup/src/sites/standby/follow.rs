@@ -1,5 +1,4 @@
-//! Replicates one shard of the primary site. Each run starts from the state reported by the masters of both
-//! sites, so any failure is handled by starting a new run.
+//! Follows one shard of the primary. Each run starts from what the masters of both sites say, so any failure just begins another.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +16,16 @@ use crate::sites::own::OwnMaster;
 use crate::sites::peer::{PAUSES, PeerMaster};
 use crate::sites::problems::Part;
 
-/// Retry delay after a failure.
+/// The pause after a failure.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Duration of a run. When idle, only a new run notices that the standby has migrated slots or lost positions
-/// in a failover.
+/// How long a run lasts. Only a new one notices that an idle standby has moved slots, or has lost positions in a failover.
 const RUN: Duration = Duration::from_secs(1);
 
-/// Duration of a run that has not caught up with the stream.
+/// How long it lasts if the stream is not caught up with.
 const LONGEST_RUN: Duration = Duration::from_secs(10);
 
-/// Maximum delay between failed copy attempts. Each attempt costs the primary a snapshot.
+/// The longest pause between copies that fail. Each costs the primary a snapshot.
 const LONGEST_REST: Duration = Duration::from_secs(30);
 
 pub(super) struct Follower {
@@ -35,13 +33,13 @@ pub(super) struct Follower {
     pub stage: Stage,
     pub source: PeerMaster,
     pub targets: BTreeMap<u16, OwnMaster>,
-    /// The source's state as of the last read. Saves the next run a round trip.
+    /// The state of the source with its last bytes. It saves the next run a round trip.
     last: Option<Status>,
-    /// The earliest time for the next copy, and the current retry delay.
+    /// When the next copy may begin, and the pause if that fails, too.
     next_copy: (Instant, Duration),
 }
 
-/// Replicates a shard forever.
+/// Follows a shard for ever.
 pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
     let source = PeerMaster::new(Arc::clone(&link), shard);
     let next_copy = (Instant::now(), RETRY);
@@ -56,7 +54,7 @@ pub(super) async fn keep(link: Arc<Link>, stage: Stage, shard: u16) {
 }
 
 impl Follower {
-    /// Whether `status` comes from a master of the primary site being replicated.
+    /// Whether this is a master of the primary that is followed.
     pub(super) fn is_source(&self, status: &Status) -> bool {
         status.stage().is_some_and(|stage| {
             (&stage.pair, stage.epoch) == (&self.stage.pair, self.stage.epoch)
@@ -71,7 +69,7 @@ impl Follower {
         };
         let standby =
             if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
-        // `Rounds` reports the cause if it is relevant to users.
+        // The rounds say why, if a user has to know.
         if standby.is_empty()
             || standby
                 .iter()
@@ -96,8 +94,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Queries the standby masters that own any of `slots`. If one fails, all of them wait, because the
-    /// source would otherwise discard data that the failed master still needs.
+    /// The masters of the standby that have some of these slots. If one fails, all wait: the source would drop what that one lacks.
     pub(super) async fn ask_targets(&mut self, slots: &SlotSet) -> Result<Vec<Status>> {
         let (nodes, map) = (&self.link.nodes, self.link.nodes.map());
         let configs =
@@ -115,7 +112,7 @@ impl Follower {
         Ok(all)
     }
 
-    /// Applies the stream for one run. Returns false if the source has changed, which invalidates the router.
+    /// Applies the stream for a while. Returns false if the source has changed, so that the router is of no more use.
     async fn stream(&mut self, router: &mut Router, source: &Status) -> Result<bool> {
         let (began, mut confirmed) = (Instant::now(), source.head.confirmed);
         while let Some(offset) = router.next_offset() {
@@ -138,7 +135,7 @@ impl Follower {
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
             }
-            // Do not stop inside a long command, which a new router would have to reread from the start.
+            // A new router would read a long command from its beginning again.
             let is_between = router.next_offset() < Some(router.routed() + PIECE as u64);
             let may_copy = !router.stale().is_empty() && self.next_copy.0 <= Instant::now();
             if is_between

@@ -1,5 +1,5 @@
-//! Temporary outages of the operators or the API server. Each guard also restores its component on drop,
-//! because the next test needs it.
+//! What a cluster is made to do without for a while: the operators, or the API server. Either comes back when it is told
+//! to, or when the value is dropped, since the next test needs it.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,22 +16,22 @@ use crate::cluster::{Error, Result};
 
 const OPERATORS: &str = "app.kubernetes.io/component=operator";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Timeout for a component to stop or come back.
+/// How long it may take to go, or to come back.
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// A guard that keeps the operator Deployment scaled to zero.
+/// The operators' Deployment, scaled to none.
 pub struct NoOperator {
     deployments: Api<Deployment>,
     name: String,
-    /// The original replica count, or `None` once restored.
+    /// What it was scaled to before; `None` once that is restored.
     replicas: Option<i32>,
 }
 
 impl NoOperator {
-    /// Scales the operator to zero and waits for its pods to disappear.
+    /// Returns when there is no operator any more.
     ///
     /// # Errors
-    /// If the Deployment does not exist or its pods do not terminate.
+    /// If there is no such Deployment, or its pods stay.
     pub async fn begin(kind: &Kind) -> Result<Self> {
         let deployments: Api<Deployment> = Api::namespaced(kind.client(), OPERATOR_NAMESPACE);
         let operators = ListParams::default().labels(OPERATORS);
@@ -51,10 +51,10 @@ impl NoOperator {
         Ok(absent)
     }
 
-    /// Restores the original number of operator replicas.
+    /// Has as many operators started as there were.
     ///
     /// # Errors
-    /// If the API request fails.
+    /// If the API server refuses.
     pub async fn end(mut self) -> Result<()> {
         if let Some(replicas) = self.replicas {
             self.scale(replicas).await?;
@@ -74,7 +74,7 @@ impl Drop for NoOperator {
     fn drop(&mut self) {
         if let Some(replicas) = self.replicas {
             let scale = ["scale", "deployment", &self.name, "--namespace", OPERATOR_NAMESPACE];
-            // Best-effort cleanup after a failed test.
+            // A test failed, and nothing better can be done about an error here.
             let _tried = Command::new("kubectl").args(scale).arg(format!("--replicas={replicas}")).status();
         }
     }
@@ -85,13 +85,12 @@ async fn control_plane(kind: &Kind) -> Result<String> {
     let nodes: Api<Node> = Api::all(kind.client());
     let nodes = nodes.list(&ListParams::default().labels(CONTROL_PLANE)).await?.items;
     let [node] = nodes.as_slice() else {
-        return Err(Error::Unexpected(format!("expected one control plane, found {}", nodes.len())));
+        return Err(Error::Unexpected(format!("{} control planes, where one is needed", nodes.len())));
     };
     Ok(node.name_any())
 }
 
-/// Freezes the API server for `length`. A script on the control plane resumes it, even if the caller has
-/// exited.
+/// Freezes the API server for a while. Its machine thaws it, even if the caller has ended by then.
 ///
 /// # Errors
 /// If there is more than one control plane, or docker fails.
@@ -101,13 +100,13 @@ pub async fn stall_api_server(kind: &Kind, length: Duration) -> Result<()> {
     docker(&["exec", &control_plane(kind).await?, "sh", "-ec", &script]).await.map(drop)
 }
 
-/// A guard that keeps the API server stopped.
+/// The API server, stopped by the kubelet of the control plane.
 pub struct NoApiServer {
     /// The control plane; `None` once the API server is back.
     node: Option<String>,
 }
 
-/// The shell command that removes or restores the API server's static pod manifest.
+/// Takes the manifest away that the kubelet runs the API server from, or puts it back.
 fn manifest(there: bool) -> &'static str {
     match there {
         false => "mv /etc/kubernetes/manifests/kube-apiserver.yaml /etc/kubernetes/",
@@ -116,10 +115,10 @@ fn manifest(there: bool) -> &'static str {
 }
 
 impl NoApiServer {
-    /// Stops the API server and waits for it to exit.
+    /// Returns when there is no API server any more.
     ///
     /// # Errors
-    /// If there is more than one control plane, docker fails, or the API server keeps running.
+    /// If there is more than one control plane, docker fails, or the API server stays.
     pub async fn begin(kind: &Kind) -> Result<Self> {
         let node = control_plane(kind).await?;
         docker(&["exec", &node, "sh", "-ec", manifest(false)]).await?;
@@ -132,10 +131,10 @@ impl NoApiServer {
         Ok(absent)
     }
 
-    /// Restarts the API server and waits until it responds.
+    /// Returns when the API server answers again.
     ///
     /// # Errors
-    /// If docker fails or the API server does not come back.
+    /// If docker fails, or it does not come back.
     pub async fn end(mut self, kind: &Kind) -> Result<()> {
         if let Some(node) = &self.node {
             docker(&["exec", node, "sh", "-ec", manifest(true)]).await?;
@@ -152,9 +151,9 @@ impl NoApiServer {
 impl Drop for NoApiServer {
     fn drop(&mut self) {
         let Some(node) = self.node.take() else { return };
-        // Best-effort cleanup after a failed test.
+        // A test failed, and nothing better can be done about an error here.
         let _tried = Command::new("docker").args(["exec", &node, "sh", "-ec", manifest(true)]).status();
-        // Wait for the API server, which later destructors need for their cleanup.
+        // What is dropped next wants to delete what it made.
         let began = Instant::now();
         let answers = || {
             let mut kubectl = Command::new("kubectl");

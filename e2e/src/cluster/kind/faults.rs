@@ -1,5 +1,4 @@
-//! Faults injected through docker, which can reach a Kubernetes node even during a network partition. See
-//! e2e/kind/README.md.
+//! Faults that only docker can inject: it reaches a Kubernetes node whatever else is cut. See e2e/kind/README.md.
 
 use k8s_openapi::api::core::v1::Pod;
 use tokio::process::Command;
@@ -37,8 +36,7 @@ impl Container {
         Ok(Self { node, id: id.rsplit('/').next().unwrap_or_default().to_owned() })
     }
 
-    /// Builds a command that runs in the container, with standard input and output forwarded. Does not use
-    /// the API server.
+    /// Runs a program in it, with this command's standard input and output. The API server has no part in that.
     pub fn command(&self, line: &[&str]) -> Command {
         let mut docker = Command::new("docker");
         docker.args(["exec", "-i", &self.node, "ctr", "-n", "k8s.io", "tasks", "exec", "--exec-id"]);
@@ -57,7 +55,7 @@ impl Process {
     /// The process of the pod's first container.
     ///
     /// # Errors
-    /// If the container is not running.
+    /// If it does not run.
     pub async fn of(pod: &Pod) -> Result<Self> {
         let Container { node, id } = Container::of(pod)?;
         let tasks = docker(&["exec", &node, "ctr", "-n", "k8s.io", "tasks", "list"]).await?;
@@ -65,11 +63,11 @@ impl Process {
         let pid = pid.unwrap_or_default().to_owned();
         match pid.parse::<u32>() {
             Ok(2..) => Ok(Self { node, pid }),
-            _ => Err(Error::Unexpected(format!("container {id} has no valid process ID: {pid:?}"))),
+            _ => Err(Error::Unexpected(format!("container {id} has no process, but {pid:?}"))),
         }
     }
 
-    /// Whether the process is still running.
+    /// Whether it has not ended.
     ///
     /// # Errors
     /// If docker fails.
@@ -78,18 +76,18 @@ impl Process {
         Ok(docker(&["exec", &self.node, "sh", "-c", &look]).await?.trim() == "yes")
     }
 
-    /// Runs a host command, such as `mkdir`, on a path inside the container.
+    /// Runs a program of the Kubernetes node, such as `mkdir`, on a path of the container.
     ///
     /// # Errors
-    /// If the command fails.
+    /// If the program fails.
     pub async fn on_file(&self, program: &str, path: &str) -> Result<()> {
         docker(&["exec", &self.node, program, &format!("/proc/{}/root{path}", self.pid)]).await.map(drop)
     }
 
-    /// Truncates all files under a directory in the container.
+    /// Empties all files in a folder of its container.
     ///
     /// # Errors
-    /// If the directory does not exist.
+    /// If there is no such folder.
     pub async fn empty_files(&self, folder: &str) -> Result<()> {
         let folder = format!("/proc/{}/root{folder}", self.pid);
         docker(&[
@@ -99,10 +97,10 @@ impl Process {
         .map(drop)
     }
 
-    /// Sends an HTTP GET request to this port and path inside the pod, and returns the response.
+    /// The page that it serves at this port and path of its pod.
     ///
     /// # Errors
-    /// If the request fails.
+    /// If it does not answer.
     pub async fn page(&self, port: u16, path: &str) -> Result<String> {
         let get = format!(
             "exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
@@ -110,16 +108,16 @@ impl Process {
         docker(&["exec", &self.node, "nsenter", "--net", "--target", &self.pid, "bash", "-ec", &get]).await
     }
 
-    /// Sends the named signal to the process.
+    /// Sends it a signal, by name, as `kill` does.
     ///
     /// # Errors
-    /// If the process has exited.
+    /// If it is gone.
     pub async fn signal(&self, name: &str) -> Result<()> {
         docker(&["exec", &self.node, "kill", &format!("-{name}"), &self.pid]).await.map(drop)
     }
 }
 
-/// A guard that partitions a Kubernetes node and its pods from the network until healed or dropped.
+/// A Kubernetes node that is cut off from all others, with its pods, until this is healed or dropped.
 pub struct CutOff {
     node: Option<String>,
 }
@@ -131,7 +129,7 @@ fn rules(action: &str) -> String {
 }
 
 impl CutOff {
-    /// Partitions a Kubernetes node.
+    /// Cuts a node off.
     ///
     /// # Errors
     /// If docker or iptables fails.
@@ -140,7 +138,7 @@ impl CutOff {
         Ok(Self { node: Some(node.to_owned()) })
     }
 
-    /// Heals the partition.
+    /// Connects it again.
     ///
     /// # Errors
     /// If docker or iptables fails.
@@ -153,20 +151,20 @@ impl CutOff {
 impl Drop for CutOff {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
-            // Best-effort cleanup after a failed test, since the next test needs the Kubernetes node.
+            // A test failed: the next one needs the node, and nothing better can be done about an error here.
             let _tried =
                 std::process::Command::new("docker").args(["exec", &node, "sh", "-c", &rules("-D")]).status();
         }
     }
 }
 
-/// A guard that keeps a Kubernetes node cordoned until ended or dropped.
+/// A Kubernetes node that takes no new pods, until it is drained of some, and this is ended or dropped.
 pub struct Cordoned {
     node: Option<String>,
 }
 
 impl Cordoned {
-    /// Cordons a Kubernetes node.
+    /// Has a node take no new pods.
     ///
     /// # Errors
     /// If kubectl fails.
@@ -175,10 +173,10 @@ impl Cordoned {
         Ok(Self { node: Some(node.to_owned()) })
     }
 
-    /// Evicts a KvCluster's node and proxy pods with `kubectl drain`, and waits until they are gone.
+    /// Evicts the nodes and proxies of a KvCluster from it, as `kubectl drain` does, and waits until they are gone.
     ///
     /// # Errors
-    /// If the drain does not finish within two minutes.
+    /// If they are not within two minutes.
     pub async fn drain(&self, cluster: &str) -> Result<()> {
         let pods =
             format!("--pod-selector=app.kubernetes.io/name=kvcluster,app.kubernetes.io/instance={cluster}");
@@ -186,7 +184,7 @@ impl Cordoned {
         kubectl(&["drain", node, &pods, "--delete-emptydir-data", "--timeout=120s"]).await.map(drop)
     }
 
-    /// Uncordons the Kubernetes node.
+    /// Has it take pods again.
     ///
     /// # Errors
     /// If kubectl fails.
@@ -199,7 +197,7 @@ impl Cordoned {
 impl Drop for Cordoned {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
-            // Best-effort cleanup after a failed test, since the next test needs the Kubernetes node.
+            // A test failed: the next one needs the node, and nothing better can be done about an error here.
             let _tried = std::process::Command::new("kubectl").args(["uncordon", &node]).status();
         }
     }
@@ -211,9 +209,9 @@ async fn kubectl(arguments: &[&str]) -> Result<String> {
     output(command).await
 }
 
-/// A fault injected through docker, and reverted on drop.
+/// A fault that docker has begun. It ends when this is dropped.
 pub struct Fault {
-    /// The docker arguments that revert the fault.
+    /// The arguments by which docker ends it.
     end: Vec<String>,
 }
 
@@ -227,7 +225,7 @@ impl Fault {
         Ok(Self { end: ["unpause", node].map(str::to_owned).into() })
     }
 
-    /// Partitions a pod from all other pods. Kubelet probes still reach it.
+    /// Cuts a pod off from all other pods. The probes of its kubelet still reach it.
     ///
     /// # Errors
     /// If the pod has no address, or docker or iptables fails.
@@ -244,7 +242,7 @@ impl Fault {
         Self::drop_packets(from, &[format!("-s {} -d {}", address(from)?, address(to)?)]).await
     }
 
-    /// Drops packets that match any of these iptables filters on the pod's Kubernetes node.
+    /// Has the machine of a pod drop the packets that match any of these filters of iptables.
     async fn drop_packets(pod: &Pod, filters: &[String]) -> Result<Self> {
         let Container { node, .. } = Container::of(pod)?;
         let rules = |action: &str| {
@@ -263,7 +261,7 @@ fn address(pod: &Pod) -> Result<&str> {
 
 impl Drop for Fault {
     fn drop(&mut self) {
-        // A failure here shows up in the test, because the cluster will not recover.
+        // If that fails, the test does not see the cluster recover.
         let _tried = std::process::Command::new("docker").args(&self.end).output();
     }
 }

@@ -1,8 +1,7 @@
-//! A test cluster on Kubernetes, in its own namespace with the *restricted* Pod Security level enforced.
+//! A cluster on Kubernetes, in a namespace of its own that admits only pods of the *restricted* Pod Security level.
 //!
-//! The pod network is not reachable from outside, so clients run in a pod too ([`client`]). Faults are
-//! injected through the API server or docker ([`faults`], [`absent`]). [`owned`] lists the objects that
-//! should exist.
+//! The pod network cannot be reached from outside, so that clients run in a pod too ([`client`]). Faults are injected
+//! from outside, by the API server or by docker ([`faults`], [`absent`]); [`owned`] knows which objects there may be.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -31,11 +30,11 @@ pub mod owned;
 
 /// The namespace that the operator is installed into.
 pub const OPERATOR_NAMESPACE: &str = "kvcluster-system";
-/// Timeout for another operator to become the leader.
+/// How long it may take until another operator is active.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(60);
 const FIELD_MANAGER: &str = "kv-e2e";
 
-/// A KvCluster on Kubernetes. Its namespace is deleted on drop.
+/// A KvCluster on Kubernetes; its namespace goes with its value.
 pub struct Kind {
     client: Client,
     namespace: String,
@@ -46,10 +45,10 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// Creates a namespace whose name starts with `purpose`.
+    /// Makes a namespace, whose name starts with `purpose`.
     ///
     /// # Errors
-    /// If Kubernetes is unreachable.
+    /// If there is no Kubernetes in reach.
     pub async fn new(purpose: &str) -> Result<Self> {
         let client = Client::try_default().await.map_err(|error| Error::Kubeconfig(error.to_string()))?;
         let namespace = format!("{purpose}-{:06x}", fastrand::u32(..0x0100_0000));
@@ -62,7 +61,7 @@ impl Kind {
         Ok(Self { client, namespace, name: String::new(), clock: Clock::start(), said, watcher: None })
     }
 
-    /// A Kubernetes API client.
+    /// A client of the API server.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()
@@ -74,13 +73,13 @@ impl Kind {
         &self.namespace
     }
 
-    /// The current Unix time in microseconds.
+    /// Now, in microseconds of Unix time.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.clock.now_us()
     }
 
-    /// The API for KvClusters in the namespace.
+    /// The KvClusters of the namespace.
     #[must_use]
     pub fn kvclusters(&self) -> Api<DynamicObject> {
         Api::namespaced_with(self.client(), &self.namespace, &resource())
@@ -96,10 +95,10 @@ impl Kind {
         Api::namespaced(self.client(), &self.namespace)
     }
 
-    /// Fetches a pod by name.
+    /// A pod.
     ///
     /// # Errors
-    /// If the pod does not exist.
+    /// If it is not there.
     pub async fn pod(&self, name: &str) -> Result<Pod> {
         Ok(self.api::<Pod>().get(name).await?)
     }
@@ -107,25 +106,25 @@ impl Kind {
     /// The Kubernetes node that a pod runs on.
     ///
     /// # Errors
-    /// If the pod does not exist or is not scheduled yet.
+    /// If there is no such pod, or it has no place yet.
     pub async fn worker_of(&self, pod: &str) -> Result<String> {
         let node = self.pod(pod).await?.spec.and_then(|spec| spec.node_name);
         node.ok_or_else(|| Error::Unexpected(format!("pod {pod} has no node yet")))
     }
 
-    /// Lists the cluster's node pods.
+    /// The pods of the cluster's nodes.
     ///
     /// # Errors
-    /// If the API request fails.
+    /// If the API server cannot be asked.
     pub async fn pods(&self) -> Result<Vec<Pod>> {
         let selector = format!("kvcluster.io/cluster={}", self.name);
         Ok(self.api::<Pod>().list(&ListParams::default().labels(&selector)).await?.items)
     }
 
-    /// Deletes a pod. `grace` overrides its grace period in seconds; 0 forces deletion.
+    /// Deletes a pod; `grace` in seconds, or what the pod itself asks for. 0 is a forced deletion.
     ///
     /// # Errors
-    /// If the pod does not exist.
+    /// If it is not there.
     pub async fn delete_pod(&self, name: &str, grace: Option<u32>) -> Result<()> {
         let parameters = DeleteParams { grace_period_seconds: grace, ..DeleteParams::default() };
         self.api::<Pod>().delete(name, &parameters).await?;
@@ -147,7 +146,7 @@ impl Kind {
         .await
     }
 
-    /// Returns the active operator's pod name and Kubernetes node.
+    /// Name of the pod of the operator that is active now, and the Kubernetes node that it runs on.
     ///
     /// # Errors
     /// If no operator holds the lease.
@@ -169,10 +168,10 @@ impl Kind {
         Err(Error::Unexpected(format!("no operator pod of {OPERATOR_NAMESPACE} holds a lease")))
     }
 
-    /// Force-deletes the active operator's pod.
+    /// Kills the operator that is active now, without grace.
     ///
     /// # Errors
-    /// If no operator becomes active in time.
+    /// If there is none for longer than it takes to get one.
     pub async fn kill_operator(&self) -> Result<()> {
         let active = async || Ok(self.active_operator().await.map_err(|error| error.to_string()));
         let (pod, _) = eventually("an operator is active", TAKE_OVER_WITHIN, active).await?;
@@ -182,7 +181,7 @@ impl Kind {
         Ok(())
     }
 
-    /// The active operator's process.
+    /// The process of the operator that is active now.
     ///
     /// # Errors
     /// If no operator holds the lease.
@@ -192,10 +191,10 @@ impl Kind {
         faults::Process::of(&pods.get(&pod).await?).await
     }
 
-    /// Runs `kubectl kv switchover` to promote `to`, or the best replica by default. Returns the output.
+    /// Has a node lead its shard, or the best replica if none is named, by `kubectl kv`; returns what that printed.
     ///
     /// # Errors
-    /// If the command fails.
+    /// What it said, if it failed.
     pub async fn switchover(&self, shard: usize, to: Option<&str>) -> Result<String> {
         let mut command = tokio::process::Command::new(Programs::find()?.path("kubectl-kv"));
         command.args(["switchover", &self.name, "--namespace", &self.namespace]);
@@ -206,21 +205,20 @@ impl Kind {
         output(command).await
     }
 
-    /// Runs `kubectl kv gameday` and returns its JSON output.
+    /// Holds a game day by the command line; returns the outcomes as it printed them, in JSON.
     ///
     /// # Errors
-    /// If a fault scenario fails, or no fault was injected.
+    /// What it said, if a fault did not pass or none was inflicted.
     pub async fn gameday(&self) -> Result<String> {
         let mut command = tokio::process::Command::new(Programs::find()?.path("kubectl-kv"));
         command.args(["gameday", &self.name, "--namespace", &self.namespace, "--output", "json"]);
         output(command).await
     }
 
-    /// Builds a command that runs in the client pod, which provides `/kv-e2e` and the cluster password in
-    /// `/auth/password`.
+    /// A program of the client pod (`/kv-e2e`), which can log in to the cluster by the file `/auth/password`.
     ///
     /// # Errors
-    /// If the pod does not start.
+    /// If the pod does not come up.
     pub async fn client_command(&self, line: &[&str]) -> Result<tokio::process::Command> {
         client::command(self, &self.name, line).await
     }
@@ -311,24 +309,24 @@ impl Drop for Kind {
         if std::thread::panicking() {
             eprintln!("{}", history(&self.namespace));
             if std::env::var_os("KV_E2E_KEEP").is_some() {
-                eprintln!("KV_E2E_KEEP is set: keeping namespace {}", self.namespace);
+                eprintln!("KV_E2E_KEEP is set: the namespace {} stays", self.namespace);
                 return;
             }
         }
-        // Delete the KvClusters first, so that the operator can clean up while the namespace still exists.
+        // The operator first, while it can: it finishes what it owns.
         for arguments in [&["delete", "kvclusters", "--all", "--timeout=30s"][..], &["delete", "namespace"]] {
             let mut command = std::process::Command::new("kubectl");
             match arguments {
                 ["delete", "namespace"] => command.args(arguments).arg(&self.namespace).arg("--wait=false"),
                 _ => command.args(arguments).args(["-n", &self.namespace]),
             };
-            // Any leftovers are removed with the kind cluster.
+            // What cannot be deleted here goes with the Kubernetes cluster.
             let _tried = command.stdout(std::process::Stdio::null()).status();
         }
     }
 }
 
-/// Collects diagnostics for a failed test.
+/// What helps to understand a failure.
 fn history(namespace: &str) -> String {
     let operator_log =
         ["logs", "-n", OPERATOR_NAMESPACE, "--selector=app.kubernetes.io/component=operator", "--tail=60"];
@@ -344,10 +342,10 @@ fn history(namespace: &str) -> String {
     text
 }
 
-/// Polls `done` until it returns `Ok(Ok(_))`. Its last error is included in the timeout message.
+/// Waits until `done` says Ok; on the way it says what is seen.
 ///
 /// # Errors
-/// If the condition is not met within `within`.
+/// If that takes longer than `within`, or something fails that will not pass.
 pub async fn eventually<T>(
     what: &str,
     within: Duration,

@@ -1,8 +1,7 @@
-//! Measures the overhead of continuous archiving and its marks: the master's CPU time for the same writes
-//! with and without `spec.backup`.
+//! What the stream and the marks cost a master: its processor time for the same writes with `spec.backup`, and without.
 //!
-//! The difference is far smaller than the run-to-run noise on a virtual machine. So two clusters receive the
-//! writes simultaneously, and take turns having backups enabled.
+//! The difference is far smaller than that between two runs on a virtual machine. So two clusters get the writes at the same time, and take
+//! turns at having backups.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +17,10 @@ use crate::peer::{client, process};
 use crate::scenario::{SETTLE_WITHIN, Size, settled};
 use crate::store::Store;
 
-/// A second shard makes marks pause writes, and a replica makes the stream require confirmation.
+/// With a second shard marks hold writes, and with a replica the stream must be confirmed.
 const SIZE: Size = Size { shards: 2, nodes: 2 };
 
-/// Number of SET pipelines to send, one per `PERIOD`.
+/// The load: so many pipelines of SETs, one in each period.
 const PIPELINES: u32 = 5000;
 const PIPELINE: usize = 16;
 const PERIOD: Duration = Duration::from_millis(1);
@@ -68,7 +67,7 @@ impl Master {
     }
 }
 
-/// Master CPU time per SET in each cluster, in microseconds.
+/// Microseconds for a SET in each of the clusters.
 async fn microseconds([one, other]: [&Local; 2]) -> Result<[f64; 2]> {
     let (mut one, mut other) = (Master::of(one).await?, Master::of(other).await?);
     let (mut keys, value) = (one.keys.iter().cycle(), client::value(VALUE));
@@ -78,7 +77,7 @@ async fn microseconds([one, other]: [&Local; 2]) -> Result<[f64; 2]> {
         std::thread::sleep((PERIOD * number).saturating_sub(began.elapsed()));
         let mut pipe = redis::pipe();
         keys.by_ref().take(PIPELINE).for_each(|key| _ = pipe.set(key, &value));
-        // Alternate the order, because the second cluster benefits from warmer CPU caches.
+        // The second finds the processor's caches warmer.
         connections.reverse();
         connections.iter_mut().try_for_each(|connection| pipe.exec(&mut **connection))?;
     }

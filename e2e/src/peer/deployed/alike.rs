@@ -1,4 +1,4 @@
-//! Peer shards that are configured like ours, with our proxy in front.
+//! Shards of the peers, set up like ours, and with our proxy.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::peer::servers::{Process, Program, Server, free_port, loopback, move_t
 use crate::peer::throughput::Target;
 use crate::peer::tls::Tls;
 
-/// Node and proxy processes, which are killed on drop.
+/// Nodes and proxies that end with this value.
 #[derive(Default)]
 pub(super) struct Alike(Vec<Server>);
 

@@ -15,10 +15,10 @@ use crate::peer::throughput::Target;
 use crate::peer::tls::Tls;
 use crate::scenario::{Size, settled};
 
-/// Local clusters, which are stopped on drop.
+/// Clusters that end with this value.
 pub(super) struct Operated {
     clusters: Vec<Local>,
-    /// A current-thread runtime, so that no status polling runs during a measurement.
+    /// It has no thread, so nothing watches the clusters during a measurement.
     runtime: Runtime,
 }
 
@@ -27,7 +27,7 @@ impl Operated {
         Ok(Self { clusters: Vec::new(), runtime: Builder::new_current_thread().enable_all().build()? })
     }
 
-    /// Starts a single-shard cluster. All processes except the master stay on this thread's core.
+    /// Starts a cluster of one shard. All but its master stays on the core of this thread.
     pub(super) fn start(&mut self, mode: Mode, replicas: usize, tls: Option<&Tls>) -> Result<Shard> {
         let manifest = manifest(mode, replicas, tls)?;
         self.runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! A client that reads and writes keys during migration, following redirects.
+//! A client that reads and writes keys while they move, and goes where it is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use super::super::steal::Steal;
 use crate::cluster::{Error, Result};
 
-/// Interval between requests.
+/// Between two requests.
 const PACE: Duration = Duration::from_micros(200);
-/// Delay before retrying a request.
+/// Before somebody who is to ask again does so.
 const AGAIN: Duration = Duration::from_micros(500);
 
-/// A request's send time and its total latency, including redirects.
+/// A request: when it was sent, and what it took until it was done, wherever that was.
 type Request = (Instant, Duration);
 
 /// The client.
@@ -22,21 +22,20 @@ pub(super) struct Prober {
     thread: JoinHandle<Result<Requests>>,
 }
 
-/// The recorded requests.
+/// What it did.
 pub(super) struct Requests {
     all: Vec<Request>,
     steal: Steal,
 }
 
 impl Prober {
-    /// Starts reading and writing these keys, which are initially all on the first master.
+    /// Starts to read and write these keys, which are all at the first of two masters.
     pub(super) fn start(masters: [redis::Connection; 2], keys: Vec<String>, value: String) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let client = Client { masters, at: vec![0; keys.len()], keys, value };
         let stopped = Arc::clone(&stop);
         let thread = std::thread::Builder::new().name("prober".into()).spawn(move || {
-            // Raise the priority, so that the prober measures server pauses rather than its own scheduling
-            // delays. Requires root.
+            // It shares the cores with the servers, and is to see their pauses, not its own. Only root may do that.
             let _ = rustix::process::setpriority_process(None, -20);
             client.run(&stopped)
         })?;
@@ -50,8 +49,7 @@ impl Prober {
 }
 
 impl Requests {
-    /// Sorted latencies in milliseconds, for requests completed before `from` and for those in flight between
-    /// `from` and `to`.
+    /// What requests took in milliseconds, sorted: those from before a time, and those under way between it and another one.
     pub(super) fn split(&self, from: Instant, to: Instant) -> (Vec<f64>, Vec<f64>) {
         let some = |wanted: &dyn Fn(&Request) -> bool| {
             let requests: Vec<_> = self.all.iter().filter(|one| wanted(one)).copied().collect();
@@ -68,7 +66,7 @@ impl Requests {
 struct Client {
     masters: [redis::Connection; 2],
     keys: Vec<String>,
-    /// The index of the master that has each key.
+    /// At which master each key is.
     at: Vec<usize>,
     value: String,
 }
@@ -81,7 +79,7 @@ impl Client {
                 break;
             }
             let sent = Instant::now();
-            // Scatter the keys so that they are not accessed in insertion order.
+            // Any order will do that is not the one in which they were written.
             self.request(number.wrapping_mul(7919) % self.keys.len(), number.is_multiple_of(2))?;
             all.push((sent, sent.elapsed()));
             steal.look(Instant::now());

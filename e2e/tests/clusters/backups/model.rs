@@ -1,8 +1,7 @@
-//! A model of the test writes and the data that they should produce.
+//! The writes of the tests, and the data that they must lead to.
 //!
-//! Each write is derived from its sequence number. In one transaction or script, it modifies a key under a
-//! hash tag and appends its number to that tag's log. The logs therefore identify the writes in a dataset,
-//! and the other keys must match them.
+//! Each write has a number, from which all else follows. It changes one key of a hash tag, and appends its number to the tag's log, both in
+//! one transaction or script. So the logs say which writes some data has, and the other keys must agree with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ pub const DATABASES: usize = 3;
 
 const TAGS: usize = 48;
 
-/// Maximum number of elements in a collection.
+/// How many elements a collection has at most.
 const ELEMENTS: usize = 12;
 
 /// A time long after the test, in milliseconds since 1970.
@@ -29,7 +28,7 @@ pub struct Entry {
 /// Keys, by database and name.
 pub type Data = BTreeMap<(usize, String), Entry>;
 
-/// The kinds of write. Most are neither idempotent nor commutative.
+/// Most of these give another result if they are applied twice, or in another order.
 #[derive(Clone, Copy)]
 enum Effect {
     Count,
@@ -40,7 +39,7 @@ enum Effect {
     Score,
     Event,
     Expiring,
-    /// The key's original TTL has already passed when the write is replayed.
+    /// Its first expiry has passed when the write is replayed.
     Persisted,
     Delete,
 }
@@ -72,7 +71,7 @@ impl Write {
         format!("log:{{{}}}", self.tag)
     }
 
-    /// The name and type of the modified key.
+    /// The key that it changes, and its type.
     fn key(&self) -> (String, &'static str) {
         let (name, kind) = match self.effect {
             Effect::Count => ("count", "string"),
@@ -160,8 +159,7 @@ pub fn after(numbers: impl IntoIterator<Item = usize>) -> Data {
     data
 }
 
-/// The sequence numbers of the writes in `data`. Fails unless each was applied exactly once and completely,
-/// and there is no other data.
+/// The numbers of the writes that the data has. Fails unless it has each of them once and whole, and nothing else.
 pub fn writes_in(data: &Data) -> Result<BTreeSet<usize>, String> {
     let logs = data.iter().filter(|((_, key), _)| key.starts_with("log:")).flat_map(|(_, log)| &log.elements);
     let numbers: Vec<usize> =

@@ -1,6 +1,5 @@
-//! Cluster-wide directives, set by `CONFIG SET` through a proxy. Each node persists them in a file, and the
-//! operator propagates them (`KV CONFIG SHARED`). A value is discarded permanently once the operator sets the
-//! same directive.
+//! `CONFIG SET` through a proxy: the directives hold for the whole cluster. Each node keeps them in a file, and the operator exchanges
+//! them (`KV CONFIG SHARED`). A value ends for good when the operator gives that directive.
 
 use kv_core::directive::{self, SetBy, SharedDirectives};
 
@@ -9,7 +8,7 @@ use crate::persist::directives as file;
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// Records directives that a client set on this node, for propagation to the other nodes.
+/// Notes for the other nodes that a client has set these directives here.
 pub(super) fn share(server: &mut Server, pairs: &[(&str, &str)]) {
     for (name, text) in pairs {
         if let Some(name) = shareable(server, name) {
@@ -17,11 +16,11 @@ pub(super) fn share(server: &mut Server, pairs: &[(&str, &str)]) {
         }
     }
     store(server);
-    // Clearing the digest prompts the operator to fetch the directives.
+    // Without the digest, the operator comes for the directives.
     server.config_digest.clear();
 }
 
-/// Merges the newer entries of `directives` and applies them.
+/// Takes over what is newer in a table, and applies it.
 pub(crate) fn merge(server: &mut Server, directives: SharedDirectives) {
     let before = server.shared_directives.clone();
     let newer = server.shared_directives.merge(directives);
@@ -37,12 +36,12 @@ pub(crate) fn merge(server: &mut Server, directives: SharedDirectives) {
     }
 }
 
-/// Discards the shared values of directives that the operator sets.
+/// Ends the values of the directives that the operator gives.
 pub(crate) fn end_given(server: &mut Server) {
     merge(server, SharedDirectives::default());
 }
 
-/// Restores a directive's startup value, either now or when the operator stops setting the directive.
+/// Gives a directive its value from the node's start back: now, or when the operator ceases to give it.
 fn undo(server: &mut Server, name: &str) {
     let Some(first) = server.first_directives.get(name).cloned() else { return };
     match server.given.get_mut(name) {
@@ -51,15 +50,14 @@ fn undo(server: &mut Server, name: &str) {
     }
 }
 
-/// Applies the persisted directives when a managed node starts.
+/// Applies the directives of the file, at the start of a managed node.
 pub(crate) fn restore(server: &mut Server) {
     match file::read(&server.config.dir()) {
         Ok(directives) => {
             let names: Vec<_> = directives.iter().map(|(name, _)| name).collect();
             if !names.is_empty() {
                 notice!(
-                    "These directives are from CONFIG SET through a proxy, and apply until spec.config \
-                     sets them: {}",
+                    "These directives are from CONFIG SET through a proxy, and hold until spec.config names them: {}",
                     names.join(", ")
                 );
             }
@@ -67,19 +65,19 @@ pub(crate) fn restore(server: &mut Server) {
             server.shared_directives = directives;
         }
         Err(error) => warning!(
-            "Cannot read the directives that clients have set: {error}. The operator will resend them"
+            "Cannot read the directives that clients have set: {error}. The operator sends them again"
         ),
     }
 }
 
-/// Returns the directive's canonical name if clients can currently set it cluster-wide.
+/// The name of a directive that a client can set for all nodes now.
 fn shareable(server: &Server, name: &str) -> Option<&'static str> {
     let directive = directive::lookup(name)?;
     let is_free = directive.set_by == SetBy::User && !server.given.contains_key(directive.name);
     (is_free && is_live(server, directive) && !PROTECTED.contains(&directive.name)).then_some(directive.name)
 }
 
-/// Sets each directive separately, so that one rejected by this release does not block the others.
+/// Sets each directive by itself, so that one which this release refuses holds up no other.
 fn apply(server: &mut Server, directives: &SharedDirectives) {
     directives.iter().for_each(|(name, text)| set(server, name, text));
 }
@@ -88,17 +86,14 @@ fn set(server: &mut Server, name: &str, text: &str) {
     if shareable(server, name).is_some()
         && let Err(error) = set_directives(server, [(name, text)].into_iter())
     {
-        warning!(
-            "Cannot apply the cluster-wide change to directive {name}, so it keeps its old value: {error}"
-        );
+        warning!("The directive {name} stays as it was, though it has changed for the cluster: {error}");
     }
 }
 
 fn store(server: &Server) {
     if let Err(error) = file::write(&server.config.dir(), &server.shared_directives) {
         warning!(
-            "Cannot write the directives that clients have set: {error}. The operator will resend them \
-             after a restart"
+            "Cannot write the directives that clients have set: {error}. After a restart, the operator sends them again"
         );
     }
 }

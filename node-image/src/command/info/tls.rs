@@ -1,4 +1,4 @@
-//! The TLS section of `INFO`.
+//! The section TLS of `INFO`.
 
 use std::fmt::Write;
 

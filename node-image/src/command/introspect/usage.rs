@@ -1,28 +1,27 @@
-//! Parses the human-readable syntax notation for command arguments. `COMMAND DOCS` returns the parsed form,
-//! from which clients show hints.
+//! The notation of command arguments. People can read it, and `COMMAND DOCS` returns its parts for clients that show
+//! hints.
 //!
-//! `NX` is a keyword, `seconds` is a value, and `EX seconds` is a value introduced by a keyword. Parts in
-//! `[...]` are optional. `|` separates alternatives, and `<...>` groups parts. A part followed by `...` may
-//! be repeated.
+//! `NX` is a literal word, `seconds` is a value, and `EX seconds` is a value after a word. Parts in `[...]` are
+//! optional. `|` separates alternatives, and `<...>` groups parts. A part before `...` may be repeated.
 
 use crate::resp::Reply;
 
-/// One element of a command's syntax.
+/// One part of the arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Part<'a> {
-    /// The keyword that introduces the part.
+    /// The literal word at the beginning of the part.
     token: Option<&'a str>,
     kind: Kind<'a>,
     is_optional: bool,
     /// The part may be repeated.
     repeats: bool,
-    /// The keyword is repeated with each repetition.
+    /// Each repetition begins with the word.
     repeats_token: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind<'a> {
-    /// A keyword without a value.
+    /// Only the word.
     Word,
     /// A value with this name.
     Value(&'a str),
@@ -48,7 +47,7 @@ impl<'a> Part<'a> {
         }
     }
 
-    /// The name that `COMMAND DOCS` shows: the value name, or else the first keyword.
+    /// The name that `COMMAND DOCS` shows: the name of the value, or the first word.
     fn name(&self) -> String {
         match (&self.kind, self.token) {
             (Kind::Value(name), _) => (*name).to_owned(),
@@ -61,7 +60,7 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Parses a command's usage string.
+/// Parses the notation of a command.
 pub(super) fn parse(text: &str) -> Vec<Part<'_>> {
     match group(&mut Words(text)) {
         Part { kind: Kind::Block(parts), is_optional: false, repeats: false, .. } => parts,
@@ -69,7 +68,7 @@ pub(super) fn parse(text: &str) -> Vec<Part<'_>> {
     }
 }
 
-/// The remaining input.
+/// The text that is still to be parsed.
 struct Words<'a>(&'a str);
 
 impl<'a> Words<'a> {
@@ -90,7 +89,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Parses up to the group's closing bracket or the end of the input.
+/// Parses up to the bracket that ends the group, or to the end.
 fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
     let (mut choices, mut parts) = (Vec::new(), Vec::new());
     while let Some(word) = words.next().filter(|word| ![">", "]"].contains(word)) {
@@ -115,7 +114,7 @@ fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
                 None => Part { token: Some(word.trim_matches('"')), ..Part::new(Kind::Word) },
             },
         };
-        // Attach a value to the keyword that precedes it.
+        // A value after a word belongs to that word.
         let before =
             parts.last().filter(|before: &&Part<'_>| before.kind == Kind::Word && !before.is_optional);
         if let (Some(Part { token, .. }), None, false) = (before, part.token, part.is_optional) {
@@ -131,8 +130,8 @@ fn group<'a>(words: &mut Words<'a>) -> Part<'a> {
     Part::new(Kind::OneOf(choices))
 }
 
-/// Infers a value's type from its name. A name that is a number in one command and a string in another is
-/// typed as a string.
+/// The type of a value with this name. If the name means a number in one command and a text in another, the type is
+/// text.
 fn type_of(name: &str) -> &'static str {
     match name {
         "key" | "key1" | "key2" | "newkey" | "source" | "sourcekey" | "src" | "destination" | "destkey"
@@ -151,7 +150,7 @@ fn type_of(name: &str) -> &'static str {
     }
 }
 
-/// Writes the parts as the `arguments` field of `COMMAND DOCS`.
+/// Replies with these parts in the form of `arguments` in `COMMAND DOCS`.
 pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[Part<'_>]) {
     reply.array(parts.len());
     for part in parts {
@@ -193,7 +192,7 @@ pub(super) fn reply_parts(reply: &mut Reply<'_>, parts: &[Part<'_>]) {
 mod tests {
     use super::*;
 
-    /// Formats the part as redis-cli would.
+    /// The part in the form that redis-cli shows.
     fn shown(part: &Part<'_>) -> String {
         let all = |parts: &[Part<'_>], between| parts.iter().map(shown).collect::<Vec<_>>().join(between);
         let body = match &part.kind {

@@ -1,5 +1,5 @@
-//! Corruption tests that try every truncation point and every single-bit flip. Loading must either fail or
-//! return exactly what was written (or a prefix of it, after truncation).
+//! Tests with every cut and every flipped bit. Loading must give what was written, or after a cut a beginning of it, or
+//! fail.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off
 /// The loaded data, the offset and the epoch, in a form that tests can compare.
 type Loaded = (BTreeMap<(usize, String), (String, u64)>, u64, Epoch);
 
-/// Commands in the first incr file, one per entry. They are kept short because every bit adds a test case.
+/// The commands of the first incr file, one per line. All are short, because each bit of them costs a test.
 const FIRST: &[&str] =
     &["SET s 1 PX 9000000000000", "RPUSH l a", "HSET h f v", "SADD m x", "ZADD z 1.5 n", "DEL b"];
 
-/// Commands in the last incr file. A MULTI/EXEC transaction is a single entry.
+/// The commands of the last incr file. All commands between MULTI and EXEC count as one.
 const LAST: &[&str] = &[
     "LPOP l",
     "PEXPIREAT s 9000000000001",
@@ -28,7 +28,7 @@ const LAST: &[&str] = &[
     "APPEND s 23",
 ];
 
-/// Length of a checksum line in bytes.
+/// Bytes of the line with a checksum.
 const SEAL: u64 = 18;
 
 /// A node that executes commands.
@@ -87,15 +87,14 @@ fn load_all(dir: &Path) -> Result<(Loaded, LoadedAof), LoadError> {
     Ok(((content(&node.keyspace), loaded.offset, loaded.write_epoch), loaded))
 }
 
-/// An AOF in a temporary directory, with its expected contents.
+/// An append-only file in a directory, with the expected content.
 struct Sample {
     dir: tempfile::TempDir,
-    /// The file length and the expected load result after each step of [`LAST`].
+    /// For each step of [`LAST`], the length of the file after it, and what is loaded then.
     states: Vec<(u64, Loaded)>,
 }
 
-/// Creates a temporary directory, in memory if possible, because the files are written and loaded thousands
-/// of times.
+/// A directory in memory if possible, because the files are written and loaded many thousand times.
 fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -137,7 +136,7 @@ fn sample() -> Sample {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.to_string_lossy().contains("temp-"))
         .for_each(
-            // The rewrite thread may be removing the file concurrently.
+            // The thread of the rewrite may remove the file at the same time.
             |path| drop(std::fs::remove_file(path)),
         );
     Sample { dir, states }
@@ -158,7 +157,7 @@ impl Sample {
         load_all(self.dir.path()).map_err(|error| {
             let text = error.to_string();
             let place = ["at byte ", "line ", "bytes long"].iter().any(|place| text.contains(place));
-            assert!(text.contains(name) && place, "the error does not give a location: {text}");
+            assert!(text.contains(name) && place, "it does not say where: {text}");
             text
         })
     }
@@ -177,11 +176,7 @@ impl Sample {
             }
         }
         std::fs::write(self.path(name), &good).unwrap();
-        assert_eq!(
-            &load_all(self.dir.path()).unwrap().0,
-            self.whole(),
-            "the sample should have been restored"
-        );
+        assert_eq!(&load_all(self.dir.path()).unwrap().0, self.whole(), "the sample is as it was");
         assert!(refused > good.len(), "{name}: {refused} of {} flipped bits were found", good.len() * 8);
     }
 }
@@ -245,7 +240,7 @@ fn zeros_in_place_of_the_end_are_cut_off_as_if_the_file_ended_there() {
         let (_, expected) = sample.states.iter().rfind(|(end, _)| complete(*end)).unwrap();
         let (found, loaded) = sample.load_with(name, &bytes).unwrap();
         assert_eq!((&found, loaded.cut.is_some()), (expected, true), "zeros from {from}");
-        // Zeros anywhere but at the end are corruption.
+        // Anywhere else, zeros are damage.
         bytes.push(b'*');
         assert!(sample.load_with(name, &bytes).is_err(), "zeros from {from}");
     }

@@ -1,25 +1,25 @@
-//! Parses the commands in an incr file. Incomplete transactions and torn writes at the end of the file are
-//! never replayed.
+//! Reads the commands from the bytes of an incr file. It returns only complete transactions, and nothing of a torn
+//! tail.
 
 use kv_core::id::Epoch;
 
 use crate::persist::checksum::{self, Checksum, Parsed as Line};
 use crate::resp::{Limits, ParseError, Parsed, Request, RequestParser};
 
-/// Prefix of the line that gives the epoch of the following commands. Lines that start with `#` are
-/// annotations: Redis skips them, and they are not part of the replication stream.
+/// The beginning of a line that names the epoch of the following commands. Lines that begin with `#` are annotations:
+/// Redis skips them, and they are not part of the replication stream.
 pub(super) const EPOCH_MARK: &str = "#kv-write-epoch ";
 
-/// Prefix of the line that gives the replication ID and offset of the following bytes, as `ID OFFSET`.
+/// The beginning of a line with the replication history and the offset of the following bytes: `ID OFFSET`.
 pub(super) const HISTORY_MARK: &str = "#kv-history ";
 
-/// Maximum length of an annotation.
+/// The longest annotation.
 const MAX_ANNOTATION: usize = 1024;
 
-/// These limits are higher than the client limits, so only a corrupt length exceeds them.
+/// These limits are above those for clients, so only a corrupt length exceeds them.
 const LIMITS: Limits = Limits::trusted(1 << 40);
 
-/// An error encountered while replaying a file.
+/// An error in the commands of a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
     /// The bytes are not a command.
@@ -29,32 +29,30 @@ pub enum ReplayError {
     #[error("neither a command nor an annotation; {CORRUPT}")]
     Alien,
     /// The bytes do not match their checksum.
-    #[error("the next {bytes} bytes do not match their checksum; {CORRUPT}")]
+    #[error("the {bytes} bytes from there on do not match their checksum; {CORRUPT}")]
     Checksum {
         /// The number of bytes that the checksum covers.
         bytes: u64,
     },
     /// The file ends with bytes that cannot be the beginning of a command, or that contain a checksum line. Such lines
     /// are written only after complete commands, so this is not a torn write.
-    #[error("an unterminated command that cannot be the result of an interrupted write; {CORRUPT}")]
+    #[error("a command that does not end, and it is not because a write was cut off; {CORRUPT}")]
     Endless,
-    /// An unexpected MULTI or EXEC.
+    /// EXEC or MULTI in a place where it is not allowed.
     #[error("{0} is out of place")]
     OutOfPlace(&'static str),
-    /// The command was rejected.
+    /// The command was refused.
     #[error("the command was refused: {0}")]
     Refused(String),
-    /// The file ends in the middle of a command or transaction, and truncating it is not allowed.
+    /// The file ends within a command or a transaction, and may not be cut.
     #[error(
-        "the file ends inside a command or transaction (aof-load-truncated is off, or it is not the last \
-         file)"
+        "the file ends inside of a command or transaction (aof-load-truncated is off, or it is not the last file)"
     )]
     Torn,
 }
 
 impl ReplayError {
-    /// The text that precedes the file name. It matches Valkey's, because runbooks and log alerts look for
-    /// it.
+    /// The words before the name of the file. They are those of Valkey, which runbooks and alerts on logs look for.
     pub(super) fn headline(&self) -> &'static str {
         match self {
             Self::Torn => "Unexpected end of file reading the append only file",
@@ -64,9 +62,9 @@ impl ReplayError {
     }
 }
 
-/// Recovery advice appended to corruption errors.
-const CORRUPT: &str = "the file is corrupt: restore it, start the node empty and resync it from a replica, or, if losing \
-     all later data is acceptable, truncate the file at that offset (truncate -s)";
+/// The advice for the user.
+const CORRUPT: &str = "the file is corrupt: restore it, or let the node begin empty and copy from a replica, or, if the \
+                       loss of all that follows is acceptable, cut it off there (truncate -s)";
 
 /// The kinds of commands that the reader distinguishes.
 enum Word {
@@ -75,7 +73,7 @@ enum Word {
     Other,
 }
 
-/// Commands queued since MULTI. They are applied only if EXEC follows.
+/// The commands since MULTI. They count only if EXEC follows.
 #[derive(Debug)]
 struct Transaction {
     commands: Vec<Vec<Vec<u8>>>,
@@ -85,13 +83,13 @@ struct Transaction {
     checksum: Checksum,
 }
 
-/// Replays incr files in sequence.
+/// Reads one incr file after the other.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     parser: RequestParser,
     request: Request,
     buffer: Vec<u8>,
-    /// File offset up to which all commands have been replayed.
+    /// The offset in the file up to which all commands were returned.
     given: u64,
     /// The open transaction, if there is one.
     transaction: Option<Transaction>,
@@ -104,12 +102,12 @@ pub(super) struct Replay {
     history: Option<Place>,
 }
 
-/// The most recent replication history annotation.
+/// The last annotation with a replication history.
 #[derive(Clone, Debug)]
 struct Place {
     replid: String,
     offset: u64,
-    /// Number of stream bytes replayed before the annotation.
+    /// How many bytes of the stream had been returned before it.
     given: u64,
 }
 
@@ -120,12 +118,12 @@ impl Replay {
         *self = Self { stream_bytes, commands, write_epoch, history, ..Self::default() };
     }
 
-    /// File offset of the first byte that has not been replayed.
+    /// The offset of the first byte that was not returned.
     pub fn offset(&self) -> u64 {
         self.given
     }
 
-    /// Number of replication stream bytes replayed across all files.
+    /// How many bytes of the replication stream were returned, over all files.
     pub fn stream_bytes(&self) -> u64 {
         self.stream_bytes
     }
@@ -138,8 +136,8 @@ impl Replay {
         self.write_epoch
     }
 
-    /// Replication ID of the replayed commands. Returns `None` if the file has no history annotation, or if
-    /// the annotation is inconsistent with `offset`.
+    /// The history of all returned commands. `None` if the file does not name it, or if the stream would not be at
+    /// `offset` by its count.
     pub fn history(&self, offset: u64) -> Option<String> {
         let place = self.history.as_ref()?;
         (place.offset + (self.stream_bytes - place.given) == offset).then(|| place.replid.clone())
@@ -151,17 +149,17 @@ impl Replay {
         open + self.buffer.len() as u64
     }
 
-    /// Whether the bytes after the last complete command cannot be explained by a torn write.
+    /// Whether the bytes after the last complete command cannot come from a write that was cut off.
     pub fn is_endless(&self) -> bool {
         checksum::is_in(&self.buffer) || !may_go_on(&self.buffer)
     }
 
-    /// Checksum of the replayed bytes that are not covered by a checksum line.
+    /// The checksum of the returned bytes that no line in the file covers.
     pub fn checksum(&self) -> Checksum {
         self.transaction.as_ref().map_or(&self.checksum, |open| &open.checksum).clone()
     }
 
-    /// Consumes more bytes from the file and passes each complete command to `apply`.
+    /// Adds bytes of the file, and returns the complete commands by `apply`.
     pub fn feed(
         &mut self,
         bytes: &[u8],
@@ -262,7 +260,7 @@ impl Replay {
         if let Some(epoch) = line.strip_prefix(EPOCH_MARK).and_then(|epoch| epoch.trim_end().parse().ok()) {
             self.write_epoch = Some(Epoch(epoch));
         } else if let Some(place) = line.strip_prefix(HISTORY_MARK) {
-            // The stream offset is unknown inside a transaction.
+            // The offset of the stream is not known within a transaction.
             self.history = place.trim_end().split_once(' ').filter(|_| self.transaction.is_none()).and_then(
                 |(replid, offset)| {
                     let (replid, given) = (replid.to_owned(), self.stream_bytes);
@@ -323,7 +321,7 @@ impl Replay {
     }
 }
 
-/// Whether the bytes are a valid prefix of a command or annotation.
+/// Whether these bytes can be the beginning of a command or an annotation.
 fn may_go_on(mut rest: &[u8]) -> bool {
     if rest.first() == Some(&b'#') {
         return rest.iter().all(|byte| !byte.is_ascii_control() || *byte == b'\r');
@@ -385,7 +383,7 @@ mod tests {
         let all = [first.as_slice(), &transaction, &last].concat();
         for len in 0..=all.len() {
             let mut replay = Replay::default();
-            // Feed the file in two pieces to check that the split point does not matter.
+            // The file is fed in two pieces, because its division must not matter.
             let (one, two) = all[..len].split_at(len / 2);
             let (mut seen, result) = run(&mut replay, one);
             assert_eq!(result, Ok(()));
@@ -453,7 +451,7 @@ mod tests {
         let torn = [&text, one.as_slice(), b"#x\r\n", &resp(&["MULTI", "SET a 2"])].concat();
         run(&mut replay, &torn).1.unwrap();
         assert_eq!(replay.checksum().value(), checksum::of(&[one.as_slice(), b"#x\r\n"].concat()));
-        // Corrupt a byte in the second part, after the first checksum.
+        // This changes a byte in the second part, after the first checksum.
         let mut bad = text.clone();
         bad[one.len() + 18 + one.len() - 3] ^= 1;
         let mut replay = Replay::default();

@@ -7,7 +7,7 @@ use crate::keyspace::value::{LONG, Str, Value};
 use crate::keyspace::{At, Expire, ValueRef};
 use crate::persist::rdb;
 
-/// A client operation.
+/// The operations of clients.
 #[derive(Clone, Debug)]
 enum Write {
     Set(usize, u8),
@@ -145,11 +145,11 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
         },
     ];
     for (number, change) in changes.iter().enumerate() {
-        // Modify the value both before and during its serialisation.
+        // Change the data before it is shown, and in the middle.
         for steps in [0, 30] {
             let mut keyspace = filled();
             keyspace.set_str(AT, b"long", &vec![b'v'; LEN], Expire::At(5000));
-            // This string grows in place until it counts as long.
+            // This string became long in place.
             keyspace.set_str(AT, b"grown", &vec![b'g'; LONG - 1], Expire::Never);
             edit(&mut keyspace, b"grown", |value| value.append(b"rown"));
             let expected = content(&keyspace);
@@ -183,14 +183,14 @@ mod collections {
     /// The index of a key. There are two of each type.
     type Key = (usize, usize);
 
-    /// A client operation on a large collection.
+    /// The operations of clients on large collections.
     #[derive(Clone, Debug)]
     enum Change {
-        /// Adds or updates a range of elements.
+        /// Adds or changes elements, beginning with this one.
         Put(Key, usize, usize),
-        /// Removes a range of elements.
+        /// Removes elements, beginning with this one.
         Remove(Key, usize, usize),
-        /// Index-based operation, for lists only.
+        /// Works on positions; for lists only.
         Insert(usize, usize),
         Trim(usize, usize, usize),
         Delete(Key),
@@ -236,7 +236,7 @@ mod collections {
 
     fn put(keyspace: &mut Keyspace, key: Key, elements: impl Iterator<Item = usize>, number: usize) {
         let name = name(key);
-        // After a rename, a key may hold a different type, in which case this is a no-op.
+        // After a rename, a key may hold another type. Then nothing is done.
         elements.for_each(|element| match key.0 {
             0 => _ = keyspace.upsert(AT, &name, |v: &mut Hash| v.set(&text(element), &text(number))),
             1 => _ = keyspace.upsert(AT, &name, |v: &mut Set| v.insert(&text(element))),
@@ -316,7 +316,7 @@ mod collections {
         }
     }
 
-    /// Maps a database and key to the key's expiry time and value.
+    /// The value of a key in a database, and when the key expires.
     type All = BTreeMap<(usize, Vec<u8>), (u64, Vec<Vec<u8>>)>;
 
     fn all(keyspace: &Keyspace) -> All {
@@ -388,7 +388,7 @@ mod collections {
             put(&mut keyspace, (kind, 0), 0..20_000, 0);
             let mut walker = Walker::start(&mut keyspace, &rdb::Aux::default());
             let (mut most, mut steps) = (0, 0);
-            // A write to the collection serialises only the elements that it modifies.
+            // A write to it shows only the elements that it changes.
             put(&mut keyspace, (kind, 0), 7..8, 1);
             most = most.max(walker.take_output().len());
             while !walker.step(&mut keyspace, 1).unwrap() {

@@ -24,21 +24,21 @@ use crate::sockets::{self, GREETED};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};
 
-/// The poll token shared by all listeners. Client tokens are lower.
+/// The token of all listeners. Those of clients are below it.
 const LISTENER: Token = Token(usize::MAX - 2);
 
-/// Connections reserved above `maxclients` on a managed node, for the operator and replicas. Without them, a
-/// connection flood could make the node look dead.
+/// Additional places beyond `maxclients` on a managed node, for the operator and for replicas. Otherwise a client that
+/// floods the node with connections could make it look dead.
 const RESERVED: usize = 32;
 
-/// Maximum number of connections to accept per batch.
+/// The most connections to accept at a time.
 const ACCEPTS: usize = 64;
 
-/// File descriptors that the node needs in addition to client connections.
+/// How many files the node needs besides those for its clients.
 const FILES: usize = 64;
 
-/// Raises the open file limit to accommodate `wanted` clients, plus pending handshakes if `tls` is set.
-/// Returns the number of clients that the limit allows.
+/// Raises the system's limit for open files to what `wanted` clients need. With `tls`, handshakes need some more. Returns
+/// how many clients are possible.
 pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
     let others = (RESERVED + FILES) as u64;
     let files = (wanted as u64).saturating_add(others);
@@ -55,8 +55,8 @@ pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
     let clients = usize::try_from(allowed.saturating_sub(others + greeted)).unwrap_or(usize::MAX);
     let clients = clients.max(1);
     warning!(
-        "The system allows {allowed} open files, which is enough for {clients} clients instead of \
-         {wanted}. Raise the open file limit (ulimit -n) to {files}, or lower maxclients."
+        "The system allows {allowed} open files: there can be {clients} clients instead of {wanted}. Raise the limit \
+         of files (ulimit -n) to {files}, or lower maxclients."
     );
     clients
 }
@@ -65,46 +65,42 @@ pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// An entry of `bind` is not an IP address.
-    #[error("bind: {0:?} is not an IP address")]
+    #[error("bind: {0:?} is no IP address")]
     Address(String),
-    /// Binding to the address failed.
+    /// The system refused the address.
     #[error("cannot listen on {address}: {error}{}", advice(error))]
     Refused {
         /// The address.
         address: SocketAddr,
-        /// The OS error.
+        /// The error of the system.
         error: io::Error,
     },
     /// The Unix socket cannot be created.
     #[error(
-        "unixsocket {path}: {error}; its directory must exist and be writable, and no other file may \
-         exist at that path"
+        "unixsocket {path}: {error}; its folder must exist and be writable, and no other file stand in its place"
     )]
     Socket {
         /// The path from the configuration.
         path: String,
-        /// The OS error.
+        /// The error of the system.
         error: io::Error,
     },
-    /// None of the addresses exist on this host.
-    #[error("none of the bind addresses are available on this host")]
+    /// This machine has none of the addresses.
+    #[error("bind names no address that this machine has")]
     Nothing,
     /// No port and no Unix socket is configured, so no client could connect.
     #[error("port is 0, and neither tls-port nor unixsocket is set: no client could connect")]
     Nowhere,
 }
 
-/// A hint to append to a bind error.
+/// Advice for the user if the system refuses an address.
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            "; another process uses the port: stop that process, or choose another port"
-        }
+        io::ErrorKind::AddrInUse => "; another process uses the port: end that, or choose another port",
         io::ErrorKind::AddrNotAvailable => {
-            "; this host has no such address: correct bind, or prefix the address with - to make it \
-             optional"
+            "; this machine has no such address: correct bind, or write - before an address that may be missing"
         }
-        io::ErrorKind::PermissionDenied => "; ports below 1024 require root: choose a higher port",
+        io::ErrorKind::PermissionDenied => "; ports below 1024 are for root: choose a higher one",
         _ => "",
     }
 }
@@ -118,7 +114,7 @@ pub(in crate::server) enum Listener {
     Local(UnixSocket),
 }
 
-/// A configured port.
+/// A port that the directives name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) struct Port {
     number: u16,
@@ -127,7 +123,7 @@ pub(in crate::server) struct Port {
     is_tls: bool,
 }
 
-/// All configured ports.
+/// All ports that the directives name.
 fn ports(settings: &Settings) -> Vec<Port> {
     let all = [("port", Entrance::MAIN), ("tls-port", Entrance::MAIN)].into_iter().chain(Entrance::OTHERS);
     let port = |(directive, entrance)| {
@@ -146,7 +142,7 @@ impl Listener {
     }
 }
 
-/// Why a port or certificate change failed.
+/// Why ports or certificates stay as they were.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// The certificates cannot be used.
@@ -164,11 +160,10 @@ fn backlog(settings: &Settings) -> i32 {
     i32::try_from(settings.number("tcp-backlog")).unwrap_or(511)
 }
 
-/// Maximum number of bind addresses per port.
+/// The most addresses for each port.
 const ADDRESSES: usize = 16;
 
-/// Opens a port on every `bind` address. Addresses prefixed with `-` are optional. If `bind` is empty, the
-/// port stays closed.
+/// Opens a port on all addresses of `bind`. An address that begins with `-` may be missing on this machine. Without addresses the port stays closed.
 fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpListener>, ListenError> {
     let mut sockets = Vec::new();
     for name in bind.iter().take(ADDRESSES) {
@@ -192,7 +187,7 @@ fn open(bind: &[String], port: u16, backlog: i32) -> Result<Vec<std::net::TcpLis
     if sockets.is_empty() && !bind.is_empty() { Err(ListenError::Nothing) } else { Ok(sockets) }
 }
 
-/// Listens on all configured ports and the Unix socket. Fails if there are none.
+/// Listens on all ports and on the Unix socket that the directives name. There must be at least one.
 pub(in crate::server) fn listen_everywhere(
     config: &Config,
     registry: &Registry,
@@ -206,7 +201,7 @@ pub(in crate::server) fn listen_everywhere(
     }
 }
 
-/// Listens on all configured ports.
+/// Listens on all ports that the directives name.
 fn listen_on_ports(settings: &Settings, registry: &Registry) -> Result<Vec<Listener>, ListenError> {
     let mut listeners = Vec::new();
     for port in ports(settings) {
@@ -229,7 +224,7 @@ fn listen(settings: &Settings, port: Port, registry: &Registry) -> Result<Vec<Li
     Ok(listeners)
 }
 
-/// Listens on the Unix socket, if `unixsocket` is set.
+/// Listens on the Unix socket that `unixsocket` names, if it names one.
 fn listen_locally(config: &Config, registry: &Registry) -> Result<Option<Listener>, ListenError> {
     let path = config.settings.text("unixsocket");
     if path.is_empty() {
@@ -265,7 +260,7 @@ impl Server {
         token == LISTENER
     }
 
-    /// Accepts pending connections in batches, so that existing clients are not starved.
+    /// Accepts waiting connections. If there are many, existing clients get a turn in between.
     pub(in crate::server) fn accept(&mut self) {
         let mut taken = 0;
         self.connections.accepting = false;
@@ -306,8 +301,8 @@ impl Server {
         }
     }
 
-    /// Applies new addresses, ports and certificates without closing existing connections. If a port cannot
-    /// be opened or the certificates are unusable, fails without changing anything.
+    /// Changes addresses, ports and certificates to those of these directives. Open connections stay.
+    /// Fails if a port cannot be opened, or certificates cannot be used. Nothing has changed then.
     pub(crate) fn change_ports(&mut self, settings: &Settings) -> Result<(), ChangeError> {
         let tls = self.tls.changed(settings, self.clock.unix_seconds())?;
         if settings.words("bind") == self.config.settings.words("bind") {
@@ -323,7 +318,7 @@ impl Server {
         Ok(())
     }
 
-    /// Opens newly configured ports, and then closes ports that are no longer configured.
+    /// Opens the ports that these directives add, and then closes those that they no longer name.
     fn open_other_ports(&mut self, settings: &Settings) -> Result<(), ListenError> {
         let (present, wanted) = (ports(&self.config.settings), ports(settings));
         let mut opened = Vec::new();
@@ -337,10 +332,10 @@ impl Server {
         Ok(())
     }
 
-    /// Rebinds all ports to the new addresses. Old and new addresses may overlap, so the old listeners are
-    /// closed first, and reopened on failure.
+    /// Opens all ports on the addresses of these directives. Old and new addresses may overlap, so the old ones are closed
+    /// first, and opened again if the new ones fail.
     fn bind_anew(&mut self, settings: &Settings) -> Result<(), ListenError> {
-        self.accept(); // pending connections on the old listeners would be reset
+        self.accept(); // connections that wait at an old address would be reset
         self.connections.listeners.retain(|listener| listener.port().is_none());
         let (opened, outcome) = match listen_on_ports(settings, self.poll.registry()) {
             Ok(opened) => (Ok(opened), Ok(())),
@@ -348,23 +343,20 @@ impl Server {
         };
         match opened {
             Ok(opened) => self.connections.listeners.extend(opened),
-            Err(error) => {
-                warning!("Cannot reopen the previous listening ports; run CONFIG SET bind again: {error}")
-            }
+            Err(error) => warning!("The node has lost its ports, and needs another CONFIG SET bind: {error}"),
         }
         outcome
     }
 
     fn receive(&mut self, stream: TcpStream, peer: SocketAddr, port: Port) {
-        // Do not forward external clients: they addressed this specific node, and the master would give them
-        // internal addresses.
+        // An external client means this very node, and the master would tell it internal addresses.
         let passes = port.entrance == Entrance::MAIN && !port.is_tls;
         if let Some(stream) = if passes { self.conduct(stream, peer) } else { Some(stream) } {
             self.greet(stream, peer, port.entrance, port.is_tls);
         }
     }
 
-    /// Admits a connection, after the handshake if it may use TLS. `is_tls` means that TLS is required.
+    /// Welcomes a connection, after its handshake if it may speak TLS. `is_tls` says that it must.
     pub(in crate::server) fn greet(
         &mut self,
         stream: TcpStream,
@@ -383,8 +375,7 @@ impl Server {
         self.tls.greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome });
     }
 
-    /// Creates a client for a connection, unless the client limit, the TLS requirement or protected mode
-    /// rejects it.
+    /// Turns a connection into a client, unless there are too many clients, or it may not connect in this way.
     pub(in crate::server) fn welcome(
         &mut self,
         Newcomer { mut stream, peer, entrance, socket, users }: Newcomer,
@@ -394,8 +385,7 @@ impl Server {
         let full = self.clients.len() >= self.tunables.maxclients.saturating_add(RESERVED);
         let is_plaintext = !stream.is_secured() && socket.is_none();
         let refusal = if is_plaintext && self.tls.mode() == Some(Mode::Require) {
-            // Closing with unread input would make the kernel reset the connection and discard the error
-            // reply.
+            // An unread request would have the system reset the connection, and drop the answer.
             let _ = io::Read::read(&mut stream, &mut [0; 4096]);
             Some("-ERR this cluster accepts only TLS: connect with rediss:// or --tls\r\n")
         } else if full || (reserved && !self.routing.is_managed()) {
@@ -456,7 +446,7 @@ impl Server {
         self.io_threads.lend(&lent, self.clients.vacant_key(), id, stream);
         let socket = Stream::Lent(lent);
         let key = self.clients.insert(Client::new(id, socket, peer, local, user, self.clock.instant));
-        self.clients.queue_write(key); // allows the I/O thread to start reading
+        self.clients.queue_write(key); // which lets the thread read
         key
     }
 
@@ -464,7 +454,7 @@ impl Server {
         sockets::tune(&SockRef::from(stream), self.tunables.keepalive);
     }
 
-    /// Protected mode: without a password, only loopback clients may connect, regardless of `bind`.
+    /// Protected mode: if there is no password, only clients on this machine may connect, whatever `bind` says.
     fn protected_from(&self, peer: SocketAddr) -> bool {
         self.config.settings.bool("protected-mode")
             && self.users.are_open()
@@ -472,6 +462,6 @@ impl Server {
     }
 }
 
-const PROTECTED: &str = "-DENIED kv-node is running in protected mode because protected mode is enabled and no password is \
-     set for the default user. In this mode connections are only accepted from the loopback interface. Set \
-     a password (requirepass), or set protected-mode no if only trusted clients can reach the node.\r\n";
+const PROTECTED: &str = "-DENIED kv-node is running in protected mode because protected mode is enabled and no password \
+    is set for the default user. In this mode connections are only accepted from the loopback interface. Set a \
+    password (requirepass), or, where nobody else can reach the node, protected-mode no.\r\n";

@@ -1,18 +1,17 @@
-//! The kinds of listening port ("entrances"). The port determines which protocol a client speaks, and which
-//! node addresses are advertised to it.
+//! The ports by which clients come in. The port decides which protocol a client speaks, and which addresses it is told.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::tls::Socket;
 
-/// The network that a client connects from. Nodes advertise their addresses on that network.
+/// The network that a client comes from. A client is told the addresses that nodes have there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
-    /// The nodes' own network.
+    /// The network of the nodes.
     #[default]
     Internal,
-    /// An external network, which reaches the nodes through load balancers or node ports.
+    /// Another network, from which nodes are reached through load balancers or ports of machines.
     External,
 }
 
@@ -34,7 +33,7 @@ impl Entrance {
     /// The data port, which nodes and the operator use, too.
     pub const MAIN: Self = Self { sentinel: false, side: Side::Internal };
 
-    /// The other ports, each with the directive that configures it.
+    /// The other ports, each with the directive that has its number.
     pub const OTHERS: [(&str, Self); 3] = [
         ("sentinel-port", Self { sentinel: true, side: Side::Internal }),
         ("kv-external-port", Self { sentinel: false, side: Side::External }),
@@ -53,6 +52,6 @@ pub struct Newcomer {
     pub entrance: Entrance,
     /// The name of the Unix socket, if the connection came over it.
     pub socket: Option<Arc<str>>,
-    /// The user names in the client's certificate.
+    /// The users that the client's certificate names.
     pub users: Vec<String>,
 }

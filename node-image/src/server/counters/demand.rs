@@ -1,4 +1,4 @@
-//! Measures the command rate per slot, which the operator can use to rebalance slots.
+//! Counts the commands for each slot. The operator can distribute slots by these numbers.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -9,34 +9,32 @@ use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 /// How often the counts are added to the rates.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Rates are averaged over roughly this many periods (five minutes), so that short spikes do not trigger a
-/// slot migration.
+/// A rate is the average over about this many periods, which is five minutes. Short peaks should not cause a move.
 const PERIODS: u32 = 60;
 
-/// Number of periods that a new master measures before it reports rates. By then, they are within 5% of their
-/// steady-state value.
+/// A new master does not report rates before it has counted for this many periods. By then they are within 5 % of the
+/// final value.
 const KNOWN: u32 = 3 * PERIODS;
 
 /// The number of periods in a minute.
 const MINUTE: u64 = 12;
 
-/// Per-slot command counts and rates.
+/// The number of commands for each slot.
 #[derive(Debug)]
 pub(in crate::server) struct Demand {
-    /// Command count per slot in the current period.
+    /// The commands for each slot in the present period.
     counts: Box<[Cell<u32>]>,
-    /// Slots of the most recent commands, and how many are buffered. They are counted in a batch so that the
-    /// CPU stalls on memory only once.
+    /// The slots of the last commands, and how many there are. They are counted together, so the processor waits for memory only once.
     recent: [Cell<Slot>; 64],
     uncounted: Cell<usize>,
     /// For each slot, the average number of commands in [`PERIODS`] periods.
     rates: Vec<u64>,
-    /// Slot of the command that is going through admission checks.
+    /// The slot of the command that is being checked.
     looked: Cell<Option<Slot>>,
     since: Instant,
     /// The number of periods for which this node has been the master.
     served: u32,
-    /// Whether command costs are also measured.
+    /// Whether the costs of commands are counted, too.
     measured: bool,
 }
 
@@ -61,7 +59,7 @@ impl Demand {
         self.looked.set(slot);
     }
 
-    /// Counts the checked command once it is admitted. Returns its slot if its cost should be measured.
+    /// Counts the command that was checked, because it runs. Returns its slot if its costs are to be counted.
     #[inline]
     pub(in crate::server) fn note(&self) -> Option<Slot> {
         let slot = self.looked.take()?;
@@ -83,13 +81,12 @@ impl Demand {
         self.measured = measured;
     }
 
-    /// Called periodically to update the rates. `slots` is the number of slots that this node serves as
-    /// master, or `None` if it is not a master.
+    /// Periodic work. `slots` is the number of slots that this node serves as a master; `None` if it is not one.
     pub(in crate::server) fn tend(&mut self, slots: Option<usize>, now: Instant) {
         match slots {
-            // A replica's load says nothing about the master's.
+            // Requests to a replica say nothing about those to the master.
             None => (self.served, _) = (0, self.rates.fill(0)),
-            // A master without slots needs no warm-up. Slots that migrate in later arrive with their rates.
+            // A master without slots knows all there is. Slots that arrive later bring their rates.
             Some(0) => self.served = KNOWN,
             Some(_) => {}
         }
@@ -108,16 +105,15 @@ impl Demand {
         self.rates.get(usize::from(slot)).copied().unwrap_or(0) * MINUTE / u64::from(PERIODS)
     }
 
-    /// Sets the rate of a migrated slot to the value reported by the source.
+    /// Sets the rate of a slot that came from another master, as reported by that one.
     pub(in crate::server) fn set(&mut self, slot: Slot, rate: u64) {
-        // Cap the rate at a value that no node can reach, to keep sums from overflowing.
+        // No node gets more commands than this. The limit keeps sums from overflowing.
         let most = u64::from(u32::MAX);
         let rate = rate.min(most) * u64::from(PERIODS) / MINUTE;
         self.rates.get_mut(usize::from(slot)).into_iter().for_each(|own| *own = rate);
     }
 
-    /// Returns the rates of `slots` for the node report, or `None` if they have not been measured for long
-    /// enough.
+    /// The rates of these slots for a report. `None` if they were not counted for long enough.
     pub(in crate::server) fn told(&self, slots: &SlotSet) -> Option<SlotLoads> {
         let of = |slot| if slots.contains(slot) { self.of(slot) } else { 0 };
         (self.served >= KNOWN).then(|| SlotLoads::new(of))
@@ -138,7 +134,7 @@ mod tests {
                 demand.look(Some(7));
                 demand.note();
             });
-            demand.look(Some(7)); // checked but not executed
+            demand.look(Some(7)); // and it does not run
             demand.look(None);
             demand.note();
             demand.tend(Some(1), periods.next().unwrap());

@@ -1,4 +1,4 @@
-//! Records latency spikes on the data thread, for the LATENCY command.
+//! Records delays of the data thread (LATENCY).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,25 +6,25 @@ use std::time::Duration;
 /// How many samples are kept for each event.
 const SAMPLES: usize = 160;
 
-/// Latency samples for one event type.
+/// The delays of one kind.
 #[derive(Debug, Default)]
 pub struct Samples {
-    /// Pairs of Unix time in seconds and latency in milliseconds, oldest first. At most one per second.
+    /// Pairs of Unix seconds and milliseconds, the oldest first. There is at most one for each second.
     pub kept: VecDeque<(u64, u64)>,
-    /// Maximum latency so far, in milliseconds.
+    /// The longest delay so far, in milliseconds.
     pub longest: u64,
-    /// Sum of all samples so far, in milliseconds.
+    /// The sum of all delays so far, in milliseconds.
     pub sum: u64,
-    /// Total number of samples so far.
+    /// The number of all delays so far.
     pub count: u64,
 }
 
-/// Latency spikes above `latency-monitor-threshold`, by event type.
+/// All delays above `latency-monitor-threshold`, by kind.
 #[derive(Debug, Default)]
 pub struct Latency(pub BTreeMap<&'static str, Samples>);
 
 impl Latency {
-    /// Records a latency spike.
+    /// Records a delay.
     pub fn note(&mut self, event: &'static str, unix_seconds: u64, took: Duration) {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let history = self.0.entry(event).or_default();

@@ -1,5 +1,5 @@
-//! Statistics for INFO, SLOWLOG, LATENCY, MONITOR, metrics and node reports. Code that only observes the node
-//! belongs here.
+//! The measurements for INFO, SLOWLOG, LATENCY, MONITOR, metrics and reports. Code that only observes the node belongs
+//! here.
 
 mod costs;
 mod demand;
@@ -15,23 +15,23 @@ use kv_core::slot::Slot;
 
 use super::{ClientKey, Clock};
 
-/// Rates, latency samples, command logs and MONITOR clients.
+/// Rates, delays, slow commands, and the clients that watch commands.
 pub(crate) struct Counters {
     turns: turns::Turns,
     /// The log of slow commands.
     slow_log: watching::SlowLog,
     large_requests: watching::SlowLog,
     large_replies: watching::SlowLog,
-    /// Latency spikes on the data thread.
+    /// Delays of the data thread.
     latency: latency::Latency,
-    /// Clients in MONITOR mode.
+    /// Clients that receive all commands.
     monitors: Vec<ClientKey>,
-    /// Per-second load statistics.
+    /// The load of this node per second.
     rates: usage::Rates,
     loads: Option<usage::Loads>,
-    /// Per-slot command rates.
+    /// The commands for each slot.
     demand: demand::Demand,
-    /// Per-slot command costs. Empty unless per-slot statistics are enabled.
+    /// What the commands for each slot have cost. Empty unless that is counted.
     costs: Vec<costs::Costs>,
 }
 
@@ -80,23 +80,22 @@ impl Counters {
         !self.monitors.is_empty()
     }
 
-    /// Removes a client from the MONITOR list.
+    /// Stops showing commands to a client.
     pub(super) fn forget_monitor(&mut self, key: ClientKey) {
         self.monitors.retain(|monitor| *monitor != key);
     }
 
-    /// Sets a migrated slot's command rate to the rate measured by its previous master.
+    /// Takes over the rate of commands that a slot had at its former master.
     pub(super) fn inherit_demand(&mut self, slot: Slot, rate: u64) {
         self.demand.set(slot, rate);
     }
 
-    /// Deletes the latency samples for the named events, or for all events if `names` is empty. Returns the
-    /// number of events deleted.
+    /// Deletes the delays of these events, or all if `names` is empty. Returns how many events were deleted.
     pub(crate) fn reset_latency(&mut self, names: &[&[u8]]) -> usize {
         self.latency.reset(names)
     }
 
-    /// Returns the command log of the given type.
+    /// The log of commands with this excess.
     pub(crate) fn log_mut(&mut self, excess: watching::Excess) -> &mut watching::SlowLog {
         match excess {
             watching::Excess::Time => &mut self.slow_log,

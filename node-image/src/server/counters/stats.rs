@@ -1,4 +1,4 @@
-//! Counters maintained by the data thread.
+//! Counters of the data thread.
 
 use std::time::{Duration, Instant};
 
@@ -11,111 +11,111 @@ pub struct Stats {
     pub connections: u64,
     /// The minute, in Unix time, of the last warning about a client that sends HTTP requests.
     pub http_minute: u64,
-    /// Rejected connections.
+    /// Refused connections.
     pub rejected_connections: u64,
-    /// Clients disconnected because total client memory exceeded the limit.
+    /// Clients that were closed because all clients together took too much memory.
     pub evicted_clients: u64,
-    /// `EVAL` scripts evicted from the script cache.
+    /// Scripts of `EVAL` that were forgotten to make way for others.
     pub evicted_scripts: u64,
-    /// Clients disconnected for exceeding the query buffer limit.
+    /// Clients that were closed because a request was too large.
     pub query_limit_disconnections: u64,
-    /// Clients disconnected for exceeding the output buffer limit.
+    /// Clients that were closed because they did not read their replies.
     pub output_limit_disconnections: u64,
-    /// Commands executed.
+    /// Commands that have run.
     pub commands: u64,
-    /// Commands rejected before execution.
+    /// Commands that were refused before they ran.
     pub rejected_commands: u64,
-    /// Bytes received from clients and from the upstream.
+    /// Bytes received from clients and from the parent.
     pub input_bytes: u64,
-    /// Reply bytes sent to clients.
+    /// Bytes of replies.
     pub output_bytes: u64,
-    /// Number of reads from client sockets.
+    /// How often data was read from a client.
     pub reads: u64,
-    /// Number of writes to client sockets.
+    /// How often data was written to a client.
     pub writes: u64,
-    /// Number of client reads performed by I/O threads.
+    /// How often an I/O thread has read from a client.
     pub threaded_reads: u64,
-    /// Number of client writes handed to I/O threads.
+    /// How often an I/O thread got data to write to a client.
     pub threaded_writes: u64,
-    /// Event loop iterations.
+    /// Turns of the event loop.
     pub turns: u64,
-    /// Time spent in the event loop, excluding time spent waiting for events.
+    /// The time that these took, without waiting for events.
     pub busy: Duration,
-    /// Keyspace hits and misses of commands that return data from keys.
+    /// The look-ups of commands whose reply shows what keys hold.
     pub lookups: Lookups,
     /// The highest value of [`crate::server::Server::used_memory`].
     pub peak_memory: u64,
-    /// Replication stream bytes received from the upstream.
+    /// Bytes of the replication stream received from the parent.
     pub replication_input_bytes: u64,
-    /// Replication stream bytes sent to replicas.
+    /// Bytes of the replication stream sent to replicas.
     pub replication_bytes: u64,
-    /// Number of changes to the dataset.
+    /// Changes of data.
     pub dirty: u64,
-    /// Value of `dirty` when the last snapshot was saved.
+    /// Changes of data when the last snapshot was saved.
     pub dirty_at_save: u64,
     /// Expired keys.
     pub expired: u64,
-    /// Expired hash fields.
+    /// Expired fields of hashes.
     pub expired_fields: u64,
-    /// Percentage of sampled keys with a TTL that had expired, weighted towards recent samples.
+    /// The percentage of expired keys among the keys with an expiry that were checked. The latest checks count most.
     pub stale_percent: f64,
-    /// Number of active expiry cycles that were cut short by their time limit.
+    /// How often the time was over before the search for expired keys had found enough.
     pub expiry_cut_short: u64,
-    /// Time spent on active expiry.
+    /// The time spent on the search for expired keys.
     pub expiry_time: Duration,
     /// Evicted keys.
     pub evicted: u64,
-    /// Total time spent above `maxmemory`, excluding the current period.
+    /// The time for which more than `maxmemory` was used, not counting the present period.
     pub over_maxmemory: Duration,
-    /// Full resyncs served to replicas.
+    /// Full synchronisations that this node has given to replicas.
     pub sync_full: u64,
-    /// Snapshots started for replicas.
+    /// Snapshots that were begun for replicas.
     pub replica_snapshots: u64,
-    /// Partial resyncs served to replicas.
+    /// Partial synchronisations that this node has given to replicas.
     pub sync_partial_ok: u64,
-    /// Partial resync requests that were denied.
+    /// Requests for a partial synchronisation that could not be fulfilled.
     pub sync_partial_err: u64,
-    /// Full resyncs performed as a replica.
+    /// Full synchronisations of this node with a parent.
     pub full_syncs: u64,
-    /// Partial resyncs performed as a replica.
+    /// Partial synchronisations of this node with a parent.
     pub partial_syncs: u64,
-    /// Stream bytes that this node discarded because the new master never received them.
+    /// Bytes of the stream that this node has discarded, because a new master never had them.
     pub discarded_bytes: u64,
-    /// Replicated commands that failed. Each failure closes the replication link.
+    /// Commands of the parent's stream that failed. Each of them ended the connection.
     pub stream_refused: u64,
-    /// Slots migrated to other shards.
+    /// Slots that were given to other shards.
     pub moved_slots: u64,
-    /// Total size of the keys in the migrated slots.
+    /// The size of the keys in these slots.
     pub moved_bytes: u64,
-    /// Skipped items: function libraries that this node could not load, and scripts in the upstream's stream.
+    /// Libraries of functions that could not be used here, and scripts in the parent's stream.
     pub stream_left_out: u64,
-    /// Why the last attempt to connect to the upstream failed.
+    /// Why the last attempt to connect to the parent failed.
     pub last_link_error: String,
-    /// The last offset acknowledged to the upstream.
+    /// The last offset that was acknowledged to the parent.
     pub acked_offset: u64,
-    /// When the last acknowledgement was sent to the upstream.
+    /// When the last acknowledgement was sent to the parent.
     pub last_ack: Instant,
-    /// Cluster state messages exchanged between unmanaged nodes, excluding Pub/Sub.
+    /// What nodes without an operator have told each other about the cluster, without the messages for subscribers.
     pub letters: Traffic,
-    /// Pub/Sub messages exchanged with other shards.
+    /// The messages for subscribers that went to and came from other shards.
     pub publications: Traffic,
 }
 
-/// Message counts between this node and other nodes. Sizes cover the payload only.
+/// Messages between this node and others. The bytes are those of their contents.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     /// The number of sent messages.
     pub sent: u64,
-    /// Total size of the sent messages.
+    /// Their size.
     pub sent_bytes: u64,
     /// The number of received messages.
     pub received: u64,
-    /// Total size of the received messages.
+    /// Their size.
     pub received_bytes: u64,
 }
 
 impl Traffic {
-    /// Counts a message sent to `nodes` nodes.
+    /// Counts a message that goes to so many nodes.
     pub(crate) fn count_sent(&mut self, bytes: usize, nodes: usize) {
         self.sent += nodes as u64;
         self.sent_bytes += bytes as u64 * nodes as u64;
@@ -128,13 +128,13 @@ impl Traffic {
 }
 
 impl Stats {
-    /// Counts one sent and one received message with the given sizes.
+    /// Counts a question and its answer, by their sizes.
     pub(crate) fn count_letters(&mut self, sent: usize, received: usize) {
         self.letters.count_sent(sent, 1);
         self.letters.count_received(received);
     }
 
-    /// `CONFIG RESETSTAT`: resets the purely informational counters.
+    /// `CONFIG RESETSTAT`: resets the counters that are meant for people.
     pub fn reset(&mut self) {
         *self = Self {
             dirty: self.dirty,

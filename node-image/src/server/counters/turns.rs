@@ -1,26 +1,26 @@
-//! Breakdown of event loop time for `INFO debug`. A "turn" is one event loop iteration.
+//! Where the time of the event loop goes (`INFO debug`).
 
 use std::time::Duration;
 
 use crate::server::Server;
 
-/// Event loop statistics since the last `CONFIG RESETSTAT`.
+/// The turns of the event loop since the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
-    /// Time spent writing the AOF.
+    /// The time for writing the append-only file.
     pub aof: Duration,
-    /// Time spent on periodic tasks.
+    /// The time for periodic work.
     pub cron: Duration,
-    /// Duration of the longest iteration.
+    /// The longest turn.
     pub longest: Duration,
-    /// Maximum number of commands in one iteration.
+    /// The most commands in one turn.
     pub most_commands: u64,
-    /// Total command count at the end of the previous iteration.
+    /// The number of all commands when the last turn ended.
     commands: u64,
 }
 
 impl Server {
-    /// Records an event loop iteration that has just finished.
+    /// Counts a turn of the event loop, which has just ended.
     #[inline]
     pub(in crate::server) fn end_turn(&mut self, took: Duration) {
         self.stats.busy += took;

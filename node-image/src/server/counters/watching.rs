@@ -1,5 +1,4 @@
-//! Command tracing: the logs of slow and large commands (SLOWLOG, COMMANDLOG) and the live command feed
-//! (MONITOR).
+//! Lets people see what the node does: the logs of slow and of large commands (SLOWLOG, COMMANDLOG), and all commands as they arrive (MONITOR).
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -14,30 +13,30 @@ use crate::server::{Client, ClientKey, Server};
 const MOST_ARGS: usize = 32;
 const MOST_BYTES: usize = 128;
 
-/// Placeholder shown instead of a secret.
+/// The text in place of secrets.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// The type of a command log, named after the threshold that its entries exceeded.
+/// What the commands in a log have too much of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excess {
-    /// Execution time in microseconds.
+    /// Microseconds.
     Time,
-    /// Request size in bytes.
+    /// Bytes of the request.
     Request,
-    /// Reply size in bytes.
+    /// Bytes of the reply.
     Reply,
 }
 
-/// A log entry for a slow or large command.
+/// A slow or a large command.
 #[derive(Clone, Debug)]
 pub struct Slow {
-    /// Monotonically increasing entry ID.
+    /// The number of the entry. It grows with each one.
     pub id: u64,
-    /// When the command ran, in Unix seconds.
+    /// When it ran, in Unix seconds.
     pub unix_seconds: u64,
-    /// Duration in microseconds or size in bytes, depending on the log.
+    /// The microseconds or the bytes.
     pub amount: u64,
-    /// The command's arguments, truncated if necessary.
+    /// The shortened arguments of the command.
     pub args: Vec<Vec<u8>>,
     /// Address of the client.
     pub address: String,
@@ -45,7 +44,7 @@ pub struct Slow {
     pub name: String,
 }
 
-/// A command log, newest entry first.
+/// A log of commands, with the latest first.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     /// The entries.
@@ -60,7 +59,7 @@ impl SlowLog {
     }
 }
 
-/// Returns the arguments with passwords redacted.
+/// The arguments without passwords.
 fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
     let secret = |index: usize| match spec.name {
         "auth" => index > 0,
@@ -76,7 +75,7 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
                 |directive: &Directive| directive.kind == Kind::Secret || directive.name == "masteruser";
             index > 2 && index % 2 == 1 && directive().is_some_and(logs_in)
         }
-        // These subcommands carry passwords or password hashes.
+        // They contain passwords, or hashes of them.
         "kv" => index > 1 && (args.is(1, "USERS") || args.is(1, "SITE") || args.is(1, "CONFIG")),
         _ => false,
     };
@@ -84,7 +83,7 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
     all.map(|(index, arg)| if secret(index) { REDACTED } else { *arg }).collect()
 }
 
-/// Truncates the arguments for storage in the log.
+/// The arguments in the form that the log stores.
 fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let kept = if args.len() > MOST_ARGS { MOST_ARGS - 1 } else { args.len() };
     let mut all: Vec<Vec<u8>> = Vec::with_capacity(kept + 1);
@@ -101,7 +100,7 @@ fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
     all
 }
 
-/// Formats a command as a MONITOR line.
+/// A command in the form of MONITOR.
 fn line(unix_micros: u128, client: &Client, args: &[&[u8]]) -> String {
     let is_script = client.session.as_ref().is_some_and(|session| session.speaks.is_some());
     let who = match &client.socket {
@@ -131,7 +130,7 @@ fn line(unix_micros: u128, client: &Client, args: &[&[u8]]) -> String {
 }
 
 impl Server {
-    /// Counts a command before it runs. Returns the current time if the command should be timed.
+    /// Counts a command before it runs. Returns the present time if the command should be timed.
     #[inline]
     pub(in crate::server) fn begin_timing(&mut self, spec: &CommandSpec) -> Option<Instant> {
         let stands_for_others = self.tally.begin(spec);
@@ -159,10 +158,10 @@ impl Server {
             self.note_delay(if spec.flags.contains(Flags::FAST) { "fast-command" } else { "command" }, took);
         }
         if slow.entries == 0 || slow.above.is_none_or(|above| took < above) || spec.name == "exec" {
-            return; // a transaction's commands are logged individually
+            return; // the commands of a transaction are logged themselves
         }
         if waits {
-            return; // a blocked command is logged once it completes
+            return; // it is logged when it has run
         }
         self.log_command(
             Excess::Time,
@@ -172,14 +171,14 @@ impl Server {
         );
     }
 
-    /// Records a stall of the data thread for `LATENCY` if it lasted at least `latency-monitor-threshold`.
+    /// Records for `LATENCY` that something has held the data thread up, if it took at least `latency-monitor-threshold`.
     pub(in crate::server) fn note_delay(&mut self, event: &'static str, took: Duration) {
         if self.tunables.slow.held_up.is_some_and(|threshold| took >= threshold) {
             self.counters.latency.note(event, self.clock.unix_ms / 1000, took);
         }
     }
 
-    /// Adds a command to a log. `amount` is its duration in microseconds or its size in bytes.
+    /// Adds a command to a log. `amount` is its microseconds or bytes.
     #[cold]
     pub(in crate::server) fn log_command(
         &mut self,
@@ -194,7 +193,7 @@ impl Server {
             Excess::Reply => self.tunables.large_replies.entries,
         };
         let client = self.clients.get(key);
-        // The maps and reports exchanged with the operator are expected to be large.
+        // The maps and reports of the operator are large by nature.
         if excess != Excess::Time && client.is_some_and(|client| client.user.is_peer()) {
             return;
         }
@@ -214,7 +213,7 @@ impl Server {
         log.entries.truncate(most);
     }
 
-    /// `MONITOR`: streams other clients' commands to this client until it disconnects or sends RESET.
+    /// `MONITOR`: shows all commands of other clients to this one, until it disconnects or sends RESET.
     pub(crate) fn monitor(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let session = client.session.get_or_insert_default();
@@ -223,7 +222,7 @@ impl Server {
         }
     }
 
-    /// Sends a command to all MONITOR clients.
+    /// Shows a command to the clients that use MONITOR.
     #[cold]
     pub(in crate::server) fn show_command(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.clients.get(key) else { return };

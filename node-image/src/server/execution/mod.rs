@@ -1,5 +1,5 @@
-//! Executes admitted commands, whether standalone, in transactions or in scripts, and propagates their
-//! effects to the write log and to subscribers. The commands themselves are implemented in `command/`.
+//! Runs the commands that the gate has admitted, alone, in transactions or in scripts, and passes their effects on to
+//! the log of writes and to subscribers. The commands themselves are in `command/`.
 
 pub(super) mod busy;
 mod confinement;
@@ -20,22 +20,22 @@ use crate::bus::Bus;
 use crate::command::Effects;
 use crate::script::Scripts;
 
-/// The handlers, buffers and Lua VM used to execute commands.
+/// The handlers, buffers and Lua machine with which commands run.
 #[derive(Default)]
 pub(crate) struct Execution {
-    /// The server command handlers, at the indices given in the command table.
+    /// The functions of the commands on the server, at the places that the command table names.
     handlers: Vec<ServerHandler>,
     effects: Effects,
-    /// Buffer for encoding a command for the replication stream.
+    /// A command on its way into the stream.
     scratch: Vec<u8>,
-    /// Sink for discarded replies.
+    /// Takes the replies that nobody gets.
     void: Vec<u8>,
-    /// The script cache and Lua VM, created on first use.
+    /// The known scripts, and the Lua machine. `None` before the first script.
     scripts: Option<Box<Scripts>>,
     scripting: scripting::Scripting,
     confinement: confinement::Confinement,
     interlude: busy::Interlude,
-    /// The clients in the current read group whose requests have not started yet.
+    /// The clients of a group whose requests have not begun to run.
     pub(super) behind: busy::Behind,
     /// Carries messages to the other shards.
     pub(super) bus: Bus,
@@ -46,17 +46,17 @@ impl Execution {
         Self { handlers, ..Self::default() }
     }
 
-    /// The effects of the current command.
+    /// What the present command has done.
     pub(super) fn effects(&self) -> &Effects {
         &self.effects
     }
 
-    /// The script cache, or `None` before first use.
+    /// The known scripts. `None` before the first script.
     pub(crate) fn scripts(&self) -> Option<&Scripts> {
         self.scripts.as_deref()
     }
 
-    /// Invalidates the cached list of other masters, so that the next message refreshes it.
+    /// Makes the next message look up the masters of the other shards again.
     pub(crate) fn outdate_bus(&mut self) {
         self.bus.outdate();
     }

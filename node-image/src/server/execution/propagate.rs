@@ -1,4 +1,4 @@
-//! Propagates command effects to the write log, and applies commands from the upstream.
+//! From what a command did to the log of writes.
 
 use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
@@ -34,8 +34,7 @@ impl Server {
         }
     }
 
-    /// Replicates the deletion of expired keys and fields, and publishes the events. See
-    /// [`Server::tell_events`] for `by`.
+    /// Replicates the removal of expired keys and fields, and tells of it; `by` as for [`Server::tell_events`].
     #[inline]
     pub(in crate::server) fn replicate_expired(&mut self, by: Option<ClientKey>) {
         if self.keyspace.has_expired() {
@@ -48,7 +47,7 @@ impl Server {
         for (db, key) in self.keyspace.take_expired() {
             self.stats.expired += 1;
             self.stats.dirty += 1;
-            // An active-active master has already written an update for this key.
+            // An active-active master has written an update for it.
             if !self.keyspace.is_active() {
                 self.replicate_removal(Cause::Expiry, db, &key, self.tunables.lazily.expire);
             }
@@ -67,7 +66,7 @@ impl Server {
                     self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hset"), by);
                     self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hexpire"), by);
                 }
-                // Redis puts this event in the hash class, while Valkey mostly puts it in the expired class.
+                // Redis counts this event among those of hashes, Valkey mostly among those of expiry.
                 let class =
                     if self.tunables.events.contains(Events::HASH) { Events::HASH } else { Events::EXPIRED };
                 self.tell_event(lapsed.db, &lapsed.key, (class, "hexpired"), by);
@@ -77,18 +76,16 @@ impl Server {
             }
         }
         if self.tracking.is_used() {
-            self.invalidate_changed(None); // do not attribute the expiry to the client that triggered it
+            self.invalidate_changed(None); // the client whose command found the keys has not written them
         }
     }
 
-    /// Replicates a server-initiated deletion. If `lazily` is set, replicas also free the value in the
-    /// background.
+    /// Replicates the removal of a key that no command asked for. With `lazily` replicas free it as this node does.
     pub(in crate::server) fn replicate_removal(&mut self, cause: Cause, db: usize, key: &[u8], lazily: bool) {
         self.replicate(cause, db, &[if lazily { b"UNLINK" } else { b"DEL" }, key]);
     }
 
-    /// Appends a command to the replication stream. Does nothing on a replica, which only relays what it
-    /// receives.
+    /// Adds a command to the stream. Only the origin of the stream does: a replica passes on what it gets.
     pub(crate) fn replicate(&mut self, cause: Cause, db: usize, args: &[&[u8]]) {
         if self.begin_effect(db, args) {
             encode(&mut self.execution.scratch, args);
@@ -96,7 +93,7 @@ impl Server {
         }
     }
 
-    /// Appends an already encoded command to the replication stream.
+    /// Adds a command to the stream whose `bytes` are encoded already.
     pub(in crate::server) fn replicate_as_it_came(
         &mut self,
         cause: Cause,
@@ -110,8 +107,7 @@ impl Server {
         }
     }
 
-    /// Resets the scratch buffer and adds a SELECT if needed. Returns whether the command should be appended
-    /// to the stream at all.
+    /// Puts what comes before a command into the scratch buffer. Returns whether it is to be added to the stream at all.
     fn begin_effect(&mut self, db: usize, args: &[&[u8]]) -> bool {
         if self.replication.link().is_some() || !self.log.is_recorded(self.routing.is_managed()) {
             return false;
@@ -130,14 +126,14 @@ impl Server {
         self.log.note_data();
     }
 
-    /// Appends a command that does not modify data, such as PING, REPLCONF GETACK or PUBLISH.
+    /// Adds a command to the stream that is no change of data: PING, REPLCONF GETACK, PUBLISH.
     pub(crate) fn replicate_beat(&mut self, args: &[&[u8]]) {
         if self.may_signal() {
             self.append_beat(args);
         }
     }
 
-    /// Like `replicate_beat`, but appends even while writes are paused.
+    /// Adds such a command whatever is held.
     pub(crate) fn append_beat(&mut self, args: &[&[u8]]) {
         if !self.log.is_recorded(self.routing.is_managed()) {
             return;
@@ -147,7 +143,7 @@ impl Server {
         self.log.append(Cause::Signal, &self.execution.scratch);
     }
 
-    /// Applies a command from the upstream, and relays its exact bytes.
+    /// Applies a command of the parent's stream, and passes its exact bytes on.
     pub(in crate::server) fn apply(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
         let args = Args::new(args);
         if self.apply_transaction(key, args, bytes) {
@@ -162,8 +158,7 @@ impl Server {
             self.note_barrier(args.at(2));
             self.heed_offer(args.at(2));
         }
-        // The acknowledged offset includes the GETACK itself, so a caller waiting for the replica to catch up
-        // does not need another ACK.
+        // The answer counts the question: who waits for a replica to have everything need not wait for the next one.
         if args.is(0, "replconf") && args.is(1, "getack") {
             self.send_ack();
         }
@@ -197,13 +192,13 @@ impl Server {
             Beside::ShardMessage => self.deliver(Scope::Shard, args.at(1), args.at(2)),
             Beside::Function => self.apply_library(args),
             Beside::LeftOut => {
-                self.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
+                self.note_left_out(&name_of(args), "what a parent knows of scripts is its own")
             }
         }
         Ok(())
     }
 
-    /// Runs a data command from the upstream, and charges its cost to its slot.
+    /// Runs a data command of the parent, and adds its costs to its slot.
     #[cold]
     fn apply_measured(&mut self, key: ClientKey, db: usize, args: Args<'_>) -> Result<(), String> {
         let meter = self.meter_for(key, data_command(args)?.0, args);
@@ -212,20 +207,19 @@ impl Server {
         Ok(())
     }
 
-    /// Drops the upstream connection after a command that cannot be applied. A full resync is better than
-    /// diverging.
+    /// The copy would differ from here on: it is better to stop and start over than to diverge.
     pub(super) fn refuse_stream(&mut self, key: ClientKey, text: &str) {
         self.stats.stream_refused += 1;
-        let text = format!("The replication stream contains a command that cannot be applied: {text}");
+        let text = format!("The parent's stream holds a command that cannot be applied: {text}");
         self.refuse_parent(text, false);
         self.log.disown();
         self.clients.doom(key);
     }
 
-    /// Runs a data command from the replication stream or the AOF, without a client.
+    /// Runs a data command without a client: from the parent's stream, or from the append-only file.
     pub(in crate::server) fn execute_silently(&mut self, db: usize, args: Args<'_>) -> Result<(), String> {
         let (spec, handler) = data_command(args)?;
-        // Commands replayed from a file do not count in the statistics.
+        // What a file brings is not asked of this node now.
         let counts = self.storage.loading().is_none();
         let began = if counts { self.begin_timing(spec) } else { None };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
@@ -233,7 +227,7 @@ impl Server {
         if let Some(began) = began {
             self.tally.took(spec, began.elapsed());
         }
-        result.map_err(|error| format!("'{}' on key {}: {error}", name_of(args), shown(args.at(1))))
+        result.map_err(|error| format!("'{}' of key {}: {error}", name_of(args), shown(args.at(1))))
     }
 }
 
@@ -241,35 +235,34 @@ fn name_of(args: Args<'_>) -> String {
     String::from_utf8_lossy(args.at(0)).into_owned()
 }
 
-/// Formats an argument for an error message.
+/// A word of a command as it is shown in an error.
 fn shown(word: &[u8]) -> String {
     format!("\"{}\"", word.get(..128).unwrap_or(word).escape_ascii())
 }
 
-/// Looks up the handler for a replicated command. Fails unless it is a known data command.
+/// What runs a command of a stream, if it is a command on data that this node knows.
 fn data_command(args: Args<'_>) -> Result<(&'static CommandSpec, DataHandler), String> {
-    let first =
-        || if args.len() > 1 { format!(" with first argument {}", shown(args.at(1))) } else { String::new() };
-    // A Redis server with rename-command replicates the renamed commands.
+    let first = || if args.len() > 1 { format!(" with {} first", shown(args.at(1))) } else { String::new() };
+    // A Redis with rename-command writes the names that its clients use.
     let found = table::lookup(args.at(0)).or_else(|| names::table().lookup(args.at(0)));
     let spec = found.ok_or_else(|| format!("unknown command '{}'{}", name_of(args), first()))?;
     let Handler::Data(handler) = spec.handler else {
-        return Err(format!("'{}' is not a data command", name_of(args)));
+        return Err(format!("'{}' is no command on data", name_of(args)));
     };
     spec.check(args).map_err(|error| error.to_string())?;
     Ok((spec, handler))
 }
 
-/// Validates a replicated command as far as possible without running it.
+/// Says what is wrong with a command of a stream, if it can be told before it runs.
 pub(super) fn is_known(args: Args<'_>) -> Result<(), String> {
     if beside_data(args).is_some() { Ok(()) } else { data_command(args).map(drop) }
 }
 
-/// Parses a replicated SELECT. Fails if the database does not exist, because subsequent writes would be lost.
+/// The database that a SELECT of a stream is for. What follows would be lost if it does not exist.
 pub(in crate::server) fn select(args: Args<'_>, databases: usize) -> Result<usize, String> {
-    let db = args.integer(1).map_err(|_| "SELECT with an invalid database number".to_owned())?;
+    let db = args.integer(1).map_err(|_| "SELECT of no database".to_owned())?;
     usize::try_from(db)
         .ok()
         .filter(|chosen| *chosen < databases)
-        .ok_or_else(|| format!("database {db} does not exist here: raise the databases directive"))
+        .ok_or_else(|| format!("database {db} does not exist here: raise the directive databases"))
 }

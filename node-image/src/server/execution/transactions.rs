@@ -1,4 +1,4 @@
-//! MULTI/EXEC transactions and WATCH.
+//! Transactions: the queued commands and the watched keys of clients.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,39 +17,39 @@ use crate::server::tracking::Tracker;
 use crate::server::waiting::blocking::Waiting;
 use crate::server::{Client, ClientKey, Server};
 
-/// Memory overhead per queued argument.
+/// The memory of a queued argument, besides its bytes.
 const ARGUMENT_OVERHEAD: usize = 32;
 
 /// State that only some clients have. It is boxed, so that other clients need less memory.
 #[derive(Debug, Default)]
 pub struct Session {
-    /// The commands queued since MULTI.
+    /// The queued commands since MULTI.
     pub transaction: Option<Transaction>,
     /// EXEC is running, so no command may block.
     pub executing: bool,
     /// The watched keys, with their databases.
     watched: BTreeMap<(usize, Box<[u8]>), Ticket>,
     watched_bytes: usize,
-    /// The command that is blocked on keys.
+    /// The command that waits for a key.
     pub waiting: Option<Waiting>,
     /// The client sees all commands (MONITOR).
     pub monitors: bool,
     /// The subscriptions of the client.
     pub subscriptions: Subscriptions,
-    /// Messages that the client published to its own subscriptions, delivered after the current reply.
+    /// Messages that the client has published itself. It gets them after the present reply.
     pub own_messages: Vec<u8>,
-    /// The client's own protocol version, saved while a script uses its connection.
+    /// The protocol of the client itself while a script uses its connection.
     pub speaks: Option<Protocol>,
-    /// A partially received transaction from the upstream.
+    /// A transaction of the parent that is arriving.
     pub(super) incoming: Option<Incoming>,
     /// The client sent ASKING, so the next command may use a slot that is being imported.
     pub asking: bool,
-    /// The `CLIENT TRACKING` state, if enabled.
+    /// What the client has asked to be told, if it caches keys.
     pub tracker: Option<Box<Tracker>>,
 }
 
 impl Session {
-    /// Heap memory used by the session, in bytes.
+    /// Bytes that the names and arguments take.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.transaction.as_ref().map_or(0, |open| open.bytes)
@@ -85,11 +85,11 @@ impl Session {
 pub struct Transaction {
     queued: Vec<Queued>,
     bytes: usize,
-    /// A command could not be queued, so EXEC will fail.
+    /// A command could not be queued, so EXEC will be refused.
     aborted: bool,
-    /// The union of the queued commands' flags.
+    /// Each flag that at least one of the commands has.
     any: Flags,
-    /// The intersection of the queued commands' flags.
+    /// The flags that all commands have.
     all: Flags,
     /// The database of the last queued SELECT.
     selected: Option<usize>,
@@ -124,18 +124,17 @@ impl Transaction {
         self.selected
     }
 
-    /// The arguments of each queued command.
+    /// The words of each queued command.
     pub(in crate::server) fn requests(&self) -> impl Iterator<Item = Vec<&[u8]>> {
         self.queued.iter().map(Queued::args)
     }
 
-    /// Each queued command with its arguments.
+    /// Each queued command, and its words.
     pub(in crate::server) fn commands(&self) -> impl Iterator<Item = (&'static CommandSpec, Vec<&[u8]>)> {
         self.queued.iter().map(|queued| (queued.spec, queued.args()))
     }
 
-    /// Whether the transaction starts with a script and declares no keys, so that it can be redirected along
-    /// with that script.
+    /// Whether the transaction begins with a script and declares no key, so that it can follow that script to another shard.
     fn can_move(&self) -> bool {
         let has_key = |queued: &Queued| {
             let words = queued.args();
@@ -161,7 +160,7 @@ impl Transaction {
         self.queued.is_empty()
     }
 
-    /// Memory used by the queued commands, in bytes.
+    /// Bytes that the queued commands take.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -189,7 +188,7 @@ impl Transaction {
 }
 
 impl Server {
-    /// Checks a command against the client's session state. Called after all other checks have passed.
+    /// Checks a command against the client's session. The other checks have allowed it.
     pub(in crate::server) fn check_session(
         &self,
         client: &Client,
@@ -216,7 +215,7 @@ impl Server {
         match spec.name {
             "exec" => self.check_exec(client, open),
             "discard" | "quit" | "reset" => Verdict::Run,
-            // Only a master checks memory. A command that makes the node a replica must not be rejected.
+            // Only a master checks the memory. A command that makes the node a replica must not be refused.
             _ if self.may_originate() && self.out_of_memory() => Verdict::Refuse(self.memory_refusal()),
             _ if self.keyspace.is_active() => {
                 self.check_merge(spec, args).map_or_else(Verdict::Refuse, |()| Verdict::Queue)
@@ -235,7 +234,7 @@ impl Server {
         if open.any.intersects(Flags::WRITE | Flags::MAY_REPLICATE)
             && let Some(name) = open.queued.iter().find_map(turn)
         {
-            // The writes would span two replication histories.
+            // The writes would belong to two histories.
             return Verdict::Refuse(CommandError::text(format!(
                 "ERR {name} is not allowed in a transaction that writes"
             )));
@@ -251,8 +250,7 @@ impl Server {
         let flags = (open.any, open.all);
         if client.crosses_slots && client.session.as_ref().is_some_and(|session| session.watched() == 0) {
             self.note_split_transaction(client, commands.clone());
-            // Slot migration forwards changes per command, so it is enough that each command stays within one
-            // slot.
+            // A move passes changes on command by command, so only each of them must stay within a slot.
             let mut verdicts =
                 commands.map(|command| self.check_node(client, flags, std::iter::once(command)));
             return verdicts.find(|verdict| !matches!(verdict, Verdict::Run)).unwrap_or(Verdict::Run);
@@ -260,14 +258,14 @@ impl Server {
         self.check_node(client, flags, commands)
     }
 
-    /// Marks a client's transaction as failed after a command was rejected.
+    /// Marks a client's transaction as failed, because a command was refused.
     pub(super) fn abort_transaction(&mut self, key: ClientKey) {
         if let Some(open) = self.open_transaction(key) {
             open.abort();
         }
     }
 
-    /// Discards the transaction after EXEC was rejected. Returns the error for the client.
+    /// Ends the transaction, because EXEC was refused. Returns the error for the client.
     pub(super) fn abort_exec(&mut self, key: ClientKey, error: &CommandError) -> CommandError {
         self.end_transaction(key);
         let error = error.to_string();
@@ -336,7 +334,7 @@ impl Server {
                     Err(error) => server.refuse(key, &error),
                 }
                 if server.execution.confinement.end_command() {
-                    // The script's redirect replaces the transaction's reply.
+                    // The script's reply becomes that of the transaction.
                     if let Some(client) =
                         server.clients.get_mut(key).filter(|it| it.output.len() >= header.end)
                     {
@@ -376,7 +374,7 @@ impl Server {
         self.end_transaction(key).is_some()
     }
 
-    /// Takes a client's transaction, and unwatches its keys.
+    /// Takes a client's transaction, and ends its watches.
     fn end_transaction(&mut self, key: ClientKey) -> Option<Transaction> {
         let open = self.clients.get_mut(key)?.session.as_mut()?.transaction.take()?;
         self.unwatch(key);
@@ -402,7 +400,7 @@ impl Server {
         Ok(())
     }
 
-    /// Unwatches all of a client's keys.
+    /// Ends all watches of a client.
     pub(crate) fn unwatch(&mut self, key: ClientKey) {
         if let Some(session) = self.clients.get_mut(key).and_then(|client| client.session.as_mut()) {
             session.watched_bytes = 0;
@@ -426,7 +424,7 @@ impl Server {
         })
     }
 
-    /// Called after each command. Clears the ASKING flag, unless a transaction is open.
+    /// Called after a command. Ends the effect of ASKING, unless a transaction is open.
     #[inline(always)]
     pub(super) fn end_asking(&mut self, key: ClientKey) {
         let session = self.clients.get_mut(key).and_then(|client| client.session.as_mut());
@@ -445,7 +443,7 @@ impl Server {
         }
     }
 
-    /// Clears all session state, on disconnect or RESET.
+    /// Ends everything that belongs to a client's session, because the connection closes or RESET was sent.
     pub(crate) fn end_session(&mut self, key: ClientKey) {
         self.unwatch(key);
         self.end_key_wait(key);
@@ -457,7 +455,7 @@ impl Server {
         }
     }
 
-    /// Groups everything that `work` replicates, so that replicas and AOF replay apply it atomically.
+    /// Groups all that `work` replicates. Replicas and the append-only file apply the group completely or not at all.
     pub(in crate::server) fn atomically(&mut self, work: impl FnOnce(&mut Self)) {
         let begins = self.log.begin_group();
         work(self);

@@ -1,5 +1,4 @@
-//! Client writes and background maintenance on the master of an active-active site. [`super::peers`] serves
-//! the cross-site replicators.
+//! A master of an active-active site: its clients' writes, and its upkeep. [`super::peers`] serves the links.
 
 use std::time::{Duration, Instant};
 
@@ -17,39 +16,37 @@ use crate::notice;
 use crate::resp::{Protocol, Reply};
 use crate::server::{Cause, Server};
 
-/// How long expired keys, tombstones and removal records are retained for an unreachable site, in
-/// milliseconds.
+/// For how many milliseconds expired keys, tombstones and records of removals wait for a site that is away.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 
-/// Retention time for expired keys when memory is low. A site that is in sync lags by less than this.
+/// The same for expired keys while memory is short. A site that is in sync lags by less.
 const SHORT_WAIT_MS: u64 = 5000;
 
-/// Removal records may use at most `maxmemory` divided by this, or `MOST_RESETS` bytes if there is no limit.
+/// Records of removals take this fraction of `maxmemory` at most, or without it so many bytes.
 const PART_FOR_RESETS: u64 = 16;
 const MOST_RESETS: u64 = 64 * 1024 * 1024;
 
-/// Tombstones may use at most `maxmemory` divided by this. Their age is checked every `TOMBSTONES_PERIOD_MS`.
+/// Tombstones take this fraction of `maxmemory` at most. Their age is checked once in so many milliseconds.
 const PART_FOR_TOMBSTONES: u64 = 32;
 const TOMBSTONES_PERIOD_MS: u64 = 10 * 60 * 1000;
 
-/// Approximate number of keys or elements visited per sweep step.
+/// About how many keys or elements one step of a sweep visits.
 const SWEEP: usize = 100;
 
-/// Time budget per cycle for a sweep that keeps finding work. The urgent budget applies while removal records
-/// exceed their memory limit.
+/// For how long steps follow in a period while they find something: usually, and while the records are beyond their bytes.
 const SWEEP_TIME: Duration = Duration::from_millis(2);
 const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
-/// A node's view of the active-active sites.
+/// What a node knows of the active-active sites.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Sites {
     pub(in crate::server) writer: Site,
-    /// The operator has configured this site as active-active.
+    /// The operator has said that this is such a site.
     pub(super) is_wished: bool,
     pub(super) peers: Vec<String>,
     pub(super) heard: Heard,
     pub(super) merged_slots: u64,
-    /// The last write command, cached to avoid most command table lookups.
+    /// The last command that wrote, which saves most look-ups of its row.
     last: Option<(&'static CommandSpec, &'static Details)>,
 }
 
@@ -77,8 +74,7 @@ impl Sites {
         self.writer.awaits_primary = false;
     }
 
-    /// Whether this site has heard from all its peers. An empty site without peers may be replacing a lost
-    /// site and about to be given peers, so it qualifies only once it has keys.
+    /// An empty site without peers may replace a lost one, and be about to get them. So it has heard all only once it has keys.
     fn has_heard_all(&self, has_keys: bool) -> bool {
         match self.peers.as_slice() {
             [] => self.is_wished && has_keys,
@@ -86,7 +82,7 @@ impl Sites {
         }
     }
 
-    /// The time up to which this site has received the writes of all other sites, or 0 if unknown.
+    /// Up to when this site has the writes of all others; 0 if that is not known.
     pub(super) fn heard_ms(&self, now: u64) -> u64 {
         let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
         times.min().unwrap_or(if self.writer.awaits_primary { 0 } else { now })
@@ -94,19 +90,19 @@ impl Sites {
 }
 
 impl Server {
-    /// Whether the operator has configured this node as part of an active-active site.
+    /// Whether the operator has made this a node of an active-active site.
     pub(crate) fn is_active_site(&self) -> bool {
         self.replication.sites.is_wished
     }
 
-    /// Number of slots merged from another site's copy since the node started.
+    /// How many slots were merged from a copy of another site since the node started.
     pub(crate) fn merged_slots(&self) -> u64 {
         self.replication.sites.merged_slots
     }
 
-    /// Applies the operator's active-active directives.
+    /// Takes in the operator's directives.
     pub(super) fn take_active_wish(&mut self) {
-        // Data written while the site had no peers does not depend on the new peers.
+        // What the site has written without peers needs none of the new ones.
         self.mark_caught_up();
         self.replication.sites.take_wish(&self.config.settings);
         self.replication.reader.peers.retain(|peer, _| self.replication.sites.peers.contains(peer));
@@ -125,8 +121,7 @@ impl Server {
             !self.replication.sites.peers.is_empty() && self.slots_to_catch_up().is_some();
     }
 
-    /// If this shard has caught up with all sites, records that in the data itself, so that it survives
-    /// failovers, restarts and slot migrations.
+    /// Notes in the data that this shard has had the writes of all sites, if that is so. Failovers, restarts and moves keep that.
     pub(super) fn mark_caught_up(&mut self) {
         let has_all = self.replication.sites.has_heard_all(!self.keyspace.is_empty());
         if let Some(slots) = self.slots_to_catch_up().filter(|_| has_all && self.may_originate()) {
@@ -137,8 +132,7 @@ impl Server {
         self.review_caught_up();
     }
 
-    /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
-    /// through the replication stream.
+    /// Makes the data active-active, if it is to be and is empty. Replicas follow their stream.
     fn activate(&mut self) {
         let leads = self.replication.link.is_none() && self.storage.loading().is_none();
         if self.is_active_site() && leads && !self.keyspace.is_active() && self.keyspace.is_empty() {
@@ -147,10 +141,10 @@ impl Server {
         }
     }
 
-    /// Called when this node is the master in a new configuration.
+    /// Called when this node leads under a new config.
     pub(super) fn lead_active_site(&mut self) {
         self.activate();
-        // Earlier progress may refer to other slots, or to data lost in a failover.
+        // What was heard may have been of other slots, or of data that a failover has lost.
         self.replication.sites.heard = Heard::default();
         self.review_caught_up();
         if self.is_active_site() && self.replication.reader.peers.is_empty() {
@@ -159,13 +153,13 @@ impl Server {
         }
     }
 
-    /// Fails if this write is not allowed at this active-active site, regardless of what its keys contain.
+    /// Fails if an active-active site does not run this write here, whatever its keys hold.
     #[cold]
     pub(in crate::server) fn check_merge(&self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
         self.replication.sites.writer.check(table::details(spec), args)
     }
 
-    /// Appends the updates produced by this master's writes to the replication stream.
+    /// Adds what this master has written to the stream.
     pub(in crate::server) fn replicate_written(&mut self, cause: Cause) {
         if self.replication.sites.writer.written.is_empty() {
             return;
@@ -203,17 +197,17 @@ impl Server {
         }
     }
 
-    /// Applies locally generated updates, which cannot fail.
+    /// Applies updates that this node has made, which therefore cannot fail.
     pub(in crate::server) fn take_updates(&mut self, cause: Cause, updates: &Updates) {
         updates.iter().for_each(|(key, update)| _ = self.take_update(cause, key, update));
     }
 
-    /// Runs a maintenance task on this shard's slots and replicates its changes.
+    /// Does some upkeep in the slots of this shard, and replicates it.
     fn upkeep<R>(&mut self, work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R) -> Option<R> {
         if !self.may_originate() {
             return None;
         }
-        // An unmanaged node may have loaded a file written by an active-active site.
+        // A node without an operator may have loaded the file of a site.
         let all = (!self.routing.is_managed()).then(SlotSet::all);
         let slots = all.as_ref().or_else(|| Some(&self.routing.config()?.slots))?;
         let (sites, now) = (&mut self.replication.sites, self.clock.unix_ms);
@@ -235,8 +229,7 @@ impl Server {
         Some(result)
     }
 
-    /// Removes a batch of expired keys. Another site may have extended a key's TTL, so the key is only hidden
-    /// until the writes of all sites have been received up to its expiry time.
+    /// Removes some expired keys. Another site may have prolonged a key, so it stays hidden until all were heard beyond its time.
     pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
         let is_short =
             self.memory_limit().is_some_and(|limit| self.counted_memory() > limit - limit / PART_FOR_RESETS);
@@ -245,8 +238,7 @@ impl Server {
         found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
     }
 
-    /// Called periodically to discard removal records that no site needs, or that exceed the age or memory
-    /// limit.
+    /// Periodic work: forgets the records of removals that no site needs, or that are beyond their bounds.
     pub(in crate::server) fn tend_active_site(&mut self) {
         self.activate();
         if !self.keyspace.is_active() {

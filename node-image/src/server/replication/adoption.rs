@@ -1,9 +1,8 @@
-//! Lets a shard's master replicate from a running Redis or Valkey server (`spec.source`) until the user cuts
-//! over.
+//! Follows a running Redis or Valkey as the master of a shard (`spec.source`), until the user cuts over.
 //!
-//! The master forwards the source's stream to its replicas unchanged, and clients can read. The master writes
-//! no barrier and no data, so the stream carries no epoch of its own, and any node in the shard can take over
-//! replicating from the source.
+//! The master passes the source's stream to the replicas unchanged, and clients can read. The master has no epoch of
+//! its own in the stream: it writes no barrier and no data. So any node of the shard can follow the source in its
+//! place.
 
 use std::time::{Duration, Instant};
 
@@ -18,29 +17,29 @@ use crate::source::{HELD, News, Seen, Watch, Watched};
 use crate::tls::Identity;
 use crate::{notice, warning};
 
-/// Safety margin: the data stops counting as complete this long before the source's write pause expires.
+/// The data is considered complete only until this long before the source's writers continue.
 const MARGIN: Duration = Duration::from_secs(3);
 
-/// Retry delay after a failed cutover.
+/// The pause after a cut-over that failed.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// State of a master that replicates from a source.
+/// The state of a master that follows a source.
 #[derive(Debug)]
 pub struct Adoption {
     source: Source,
     watched: Watched,
     watch: Watch,
     seen: Option<Seen>,
-    /// The problem last reported by the thread that monitors the source.
+    /// What is wrong according to the watch, which observes the source.
     problem: Option<String>,
-    /// Why and when the last cutover failed.
+    /// Why the last cut-over failed, and when.
     failed: Option<(String, Instant)>,
     cut_over: Option<CutOver>,
-    /// Earliest time for the next cutover attempt.
+    /// No cut-over begins before this time.
     retry_at: Instant,
 }
 
-/// A cutover in progress.
+/// A cut-over that is running.
 #[derive(Debug)]
 struct CutOver {
     until: Instant,
@@ -49,14 +48,14 @@ struct CutOver {
 }
 
 impl Adoption {
-    /// The source being replicated.
+    /// The source that is followed.
     pub(in crate::server) fn source(&self) -> &Source {
         &self.source
     }
 
-    /// Aborts a failed cutover and lets writes resume on the source.
+    /// Ends a cut-over that failed. The source's writers can continue.
     fn give_up(&mut self, problem: String, now: Instant) {
-        warning!("Cutover from {} failed: {problem}", self.source);
+        warning!("No cut-over from {}: {problem}", self.source);
         self.cut_over = None;
         self.failed = Some((problem, now));
         self.retry_at = now + RETRY;
@@ -65,7 +64,7 @@ impl Adoption {
 }
 
 impl Server {
-    /// Starts replicating from a source.
+    /// Begins to follow a source.
     pub(in crate::server) fn follow_source(&mut self, source: Source) {
         let address = (source.host.clone(), source.port);
         if self.replication.adoption.as_ref().is_none_or(|adoption| adoption.source != source) {
@@ -95,12 +94,12 @@ impl Server {
         }
     }
 
-    /// Stops replicating from the source, if any. `complete` means that the cutover succeeded and all of the
-    /// source's data has arrived.
+    /// Stops following the source, if there is one. `complete` says that the cut-over succeeded, so all of its data is
+    /// here.
     pub(in crate::server) fn leave_source(&mut self, complete: bool) {
         let Some(adoption) = self.replication.adoption.take() else { return };
         if complete {
-            notice!("Cut over from {}: no longer replicating from it", adoption.source);
+            notice!("Cut over from {}: it is followed no more", adoption.source);
             adoption.watch.end();
         }
     }
@@ -114,19 +113,19 @@ impl Server {
         }
     }
 
-    /// The TLS identity that this node presents to the source, if the source uses TLS.
+    /// The TLS identity of this node for the source, if the source uses TLS.
     pub(super) fn source_identity(&self, source: &Source) -> Option<Identity> {
         source.tls.as_ref().map(|_| Identity::to_source(&self.config.settings))
     }
 
-    /// The source that this master replicates from, or `None` if the shard is independent.
+    /// The source that this master follows. `None` if it leads a shard of its own.
     pub(crate) fn source(&self) -> Option<&Source> {
         self.replication.adoption.as_ref()?;
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master)?;
         config.source.as_ref()
     }
 
-    /// Handles a report from the thread that monitors the source.
+    /// Handles a report of the watch.
     pub(in crate::server) fn on_source(&mut self, of: &Source, news: News) {
         let now = self.clock.instant;
         let Some(adoption) = self.replication.adoption.as_mut().filter(|adoption| adoption.source == *of)
@@ -145,8 +144,9 @@ impl Server {
         }
     }
 
-    /// `KV CUTOVER`: pauses writes on the source and fetches its final offset. [`Server::check_cut_over`]
-    /// then verifies that the whole stream has arrived. Fails if this node has no source.
+    /// `KV CUTOVER`: holds the source's writers, and finds out where its stream ends. [`Server::check_cut_over`] then
+    /// checks whether all of it is here.
+    /// Fails if this node follows no source.
     pub(crate) fn begin_cut_over(&mut self) -> Result<(), Refusal> {
         if self.source().is_none() {
             return Err(Refusal::NoSource);
@@ -157,21 +157,19 @@ impl Server {
             && adoption.cut_over.is_none()
             && now >= adoption.retry_at
         {
-            notice!("Starting cutover from {}", adoption.source);
+            notice!("Cut-over from {} begins", adoption.source);
             adoption.cut_over = Some(CutOver { until: now + HELD - MARGIN, end: None });
             adoption.watch.cut_over(adoption.source.writers);
         }
         Ok(())
     }
 
-    /// Whether all keys are known to be in this shard's slots. This cannot be determined while key groups are
-    /// changing.
+    /// Whether all keys are in the slots of this shard. That is not known during a change of key groups.
     fn has_only_own_keys(&self) -> bool {
         self.check_groups_agreed().is_ok() && self.stray_keys().is_none()
     }
 
-    /// Returns an error message if any keys are outside this shard's slots. No client could read those keys
-    /// after a cutover.
+    /// Says that keys are outside the slots of this shard, if any are. No client could read them after a cut-over.
     fn stray_keys(&self) -> Option<String> {
         self.check_groups_agreed().ok()?;
         let slots = &self.routing.config()?.slots;
@@ -180,17 +178,15 @@ impl Server {
         let (keys, are) = if count == 1 { ("key", "is") } else { ("keys", "are") };
         (count > 0).then(|| {
             format!(
-                "{count} {keys} from the source {are} outside the slots {slots} of this shard and would \
-                 be unreachable: if the slots in spec.source.masters are wrong, create a new KvCluster \
-                 with empty volumes, since a shard keeps its initial slots; if the server is wrong, \
-                 specify the correct one; make sure that spec.keyGroups matches the source's key groups; \
-                 otherwise, delete these keys at the source"
+                "{count} {keys} of it {are} outside the slots {slots} of this shard, where no client would look: if the \
+                 slots in spec.source.masters are wrong, create a new KvCluster with empty volumes, since a shard keeps its \
+                 first slots; if the server is wrong, name the right one; give spec.keyGroups the groups that the source has; if all \
+                 that is right, delete these keys at the source"
             )
         })
     }
 
-    /// Whether all of the source's data has arrived and belongs to this shard, and writes on the source are
-    /// still paused.
+    /// Whether all data of the source is here, all of it is this shard's, and the source's writers are still held.
     fn is_complete(&self) -> bool {
         let cut_over = self.replication.adoption.as_ref().and_then(|adoption| adoption.cut_over.as_ref());
         let streams = self.replication.link.as_ref().is_some_and(|link| link.client().is_some());
@@ -203,7 +199,7 @@ impl Server {
             && self.has_only_own_keys()
     }
 
-    /// Rejects a configuration that removes the source while some of the source's data is still missing.
+    /// Refuses a config without the source while data of the source is still missing.
     ///
     /// # Errors
     /// [`Refusal::Incomplete`]
@@ -218,7 +214,7 @@ impl Server {
         }
     }
 
-    /// Called periodically to pick up a changed password and to abort a cutover that cannot succeed.
+    /// Periodic work: reacts to a changed password, and ends a cut-over that cannot succeed.
     pub(in crate::server) fn tend_adoption(&mut self) {
         let Some(watched) = self.replication.adoption.as_ref().map(|adoption| self.watched(&adoption.source))
         else {
@@ -228,12 +224,12 @@ impl Server {
         let Some(adoption) = &mut self.replication.adoption else { return };
         if let Some(problem) = strays.filter(|_| adoption.cut_over.is_some()) {
             adoption.give_up(problem, now);
-            adoption.failed = None; // stray keys are reported anyway for as long as they exist
+            adoption.failed = None; // reports tell of such keys for as long as there are any
         }
         if adoption.watched != watched {
             if adoption.cut_over.is_some() {
-                // Reconnecting would lift the source's write pause.
-                adoption.give_up("its connection settings changed during the cutover".to_owned(), now);
+                // A new login would release the writers.
+                adoption.give_up("how to log in to it changed meanwhile".to_owned(), now);
             }
             adoption.watched.clone_from(&watched);
             adoption.watch.go(watched);
@@ -245,7 +241,7 @@ impl Server {
         adoption.failed.take_if(|(_, since)| stale(*since));
     }
 
-    /// Progress of replication from the source, for the node report. `None` if there is no source.
+    /// The progress with the source, for reports; `None` if this node follows none.
     pub(in crate::server) fn source_report(&self) -> Option<Following> {
         self.source()?;
         let adoption = self.replication.adoption.as_ref()?;

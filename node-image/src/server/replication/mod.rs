@@ -1,6 +1,5 @@
-//! The data thread's side of replication: replicating from an upstream or an external source, and serving
-//! replicas. `shard/` chooses the upstream. Components that do not depend on the server, such as the backlog
-//! and the handshake, are in [`crate::replication`].
+//! The data thread's part of replication: following a parent or a source, and feeding replicas. `shard/` decides whom
+//! to follow. The parts that need no server, such as backlog and handshake, are in [`crate::replication`].
 
 mod active;
 mod adoption;
@@ -22,36 +21,36 @@ use std::time::Instant;
 use super::Clock;
 use crate::replication::{ParentLink, Stage, SyncJob};
 
-/// Replication state: the link to the upstream and the work in progress for replicas.
+/// The link to the parent, and the work for replicas.
 pub(crate) struct Replication {
-    /// The link to the upstream, if this node is a replica.
+    /// The link to the parent, if this node is a replica.
     link: Option<ParentLink>,
-    /// Sequence number of the latest attempt to connect to an upstream.
+    /// The number of the last attempt to connect to a parent.
     link_generation: u64,
-    /// How much of the stream this node discarded when it attached to its current master.
+    /// How much of the stream this node has discarded to follow its present master.
     discarded: Option<kv_core::control::Discarded>,
-    /// The external source that this master replicates from (`spec.source`).
+    /// The source that this master follows (`spec.source`).
     adoption: Option<adoption::Adoption>,
-    /// The `FAILOVER` in progress.
+    /// The `FAILOVER` that is running.
     failover: Option<failover::Failover>,
-    /// The old data was freed for a full resync that has not completed yet.
+    /// The old data was freed to make room for the parent's data, which has not arrived yet.
     is_away: bool,
-    /// Tracks how stale this replica's data is.
+    /// How recent the data of this replica is.
     freshness: staleness::Freshness,
-    /// The snapshot in progress for replicas.
+    /// The snapshot that is being made for replicas.
     sync_job: Option<SyncJob>,
     /// When the last heartbeat was added to the stream.
     last_ping: Instant,
-    /// When a keepalive was last sent to replicas waiting for a snapshot.
+    /// When replicas that wait for a snapshot last got a sign of life.
     last_line: Instant,
-    /// When the last replica disconnected.
+    /// Since when there has been no replica.
     unread_since: Option<Instant>,
     uses: uses::Uses,
-    /// State of the stream readers (`kv-backup` and cross-site replicators).
+    /// What is known of the program that reads the stream.
     reader: reader::Reader,
-    /// The snapshot in progress for a stream reader.
+    /// The snapshot that is being made for that program.
     reader_snapshot: Option<Box<reader_snapshot::ReaderSnapshot>>,
-    /// The shard's role in cross-site replication.
+    /// The shard's role among the sites.
     site: sites::Site,
     pub(super) sites: active::Sites,
 }
@@ -113,18 +112,18 @@ impl Replication {
         self.sync_job.as_ref()
     }
 
-    /// Whether a snapshot is in progress for a stream reader.
+    /// Whether a snapshot is being made for the reader of the stream.
     #[inline]
     pub(super) fn walks_for_reader(&self) -> bool {
         self.reader_snapshot.as_ref().is_some_and(|snapshot| snapshot.is_walking())
     }
 
-    /// Whether the upstream's snapshot is being loaded while clients can still read the old data.
+    /// Whether the parent's snapshot is being loaded while clients can read the old data.
     pub(crate) fn loads_beside(&self) -> bool {
         !self.is_away && self.link.as_ref().is_some_and(|link| matches!(link.stage, Stage::Syncing(_)))
     }
 
-    /// Records that stream data has arrived. Returns whether this node has an upstream.
+    /// Records that bytes of the stream have arrived. Returns whether this node has a parent.
     #[inline]
     pub(super) fn hear_parent(&mut self, now: Instant) -> bool {
         let Some(link) = &mut self.link else { return false };
@@ -133,7 +132,7 @@ impl Replication {
         true
     }
 
-    /// Stops reporting discarded stream bytes, because this node is now the master.
+    /// Stops reporting the discarded part of the stream, because this node leads now.
     pub(super) fn forget_discarded(&mut self) {
         self.discarded = None;
     }

@@ -1,5 +1,4 @@
-//! Handles requests from cross-site replicators on the master of an active-active site. See
-//! [`kv_crdt::protocol`].
+//! What a master of an active-active site does for the links: see [`kv_crdt::protocol`].
 
 use std::time::{Duration, Instant};
 
@@ -15,21 +14,19 @@ use crate::server::gate::admission::out_of_memory;
 use crate::server::{Cause, Refusal, Server};
 use crate::warning;
 
-/// Size and time limits after which no more slots are added to a reply.
+/// No further slot is added to an answer of so many bytes, or after so much time.
 const COPY_BYTES: usize = 1024 * 1024;
 const COPY_TIME: Duration = Duration::from_millis(2);
 
-/// A slot copy larger than this is sent in its own reply, so that the replicator can tell which slot failed
-/// to transfer.
+/// A longer copy is the only one in its answer. So the link knows which slot it is that does not arrive.
 const LONG_COPY: usize = 16 * COPY_BYTES;
 
-/// Number of updates whose keys are prefetched into the CPU caches in one batch. The keys are assumed to be
-/// in database 0.
+/// The keys of so many updates are loaded into the processor's caches together. They are taken to be of the first database.
 const WARMED: usize = 32;
 
-/// Requests from another site's replicator.
+/// What the link of another site asks for.
 impl Server {
-    /// `STATE`, used by both local and remote replicators.
+    /// `STATE`, for all links.
     pub(crate) fn active_state(&mut self) -> Result<State, CommandError> {
         let (status, term) = (self.site_status()?, self.term()?);
         let (sites, readers) = (&self.replication.sites, &self.replication.reader.peers);
@@ -51,11 +48,11 @@ impl Server {
         Ok(digest(format!("{} {} {}", self.log.history().replid, config.epoch, config.slots).as_bytes()))
     }
 
-    /// Returns the state if `peer` is allowed to read from this site.
+    /// The state, for a site that may read this one.
     fn state_for(&mut self, peer: &str) -> Result<State, CommandError> {
         if !self.replication.sites.peers.iter().any(|known| known == peer) {
             return Err(CommandError::text(
-                "NOPEER spec.sites.peers of this cluster does not list that site",
+                "NOPEER spec.sites.peers of this cluster does not name that site",
             ));
         }
         self.active_state()
@@ -73,7 +70,7 @@ impl Server {
         Ok((state, bytes))
     }
 
-    /// `SITESYNC CONTEXTS`. Also returns the slot to continue from, unless this is the last page.
+    /// `SITESYNC CONTEXTS`. Returns the slot before which the contexts end, unless they are the last.
     pub(crate) fn contexts_for(
         &mut self,
         peer: &str,
@@ -95,7 +92,7 @@ impl Server {
         slots.map(|slot| (slot, active::context(&self.keyspace, slot)))
     }
 
-    /// `SITESYNC COPY`. Slots for which the other site is up to date count as covered, but are not copied.
+    /// `SITESYNC COPY`. Slots that the other site has in full count as covered, and have no copy.
     pub(crate) fn copies_for(
         &mut self,
         peer: &str,
@@ -126,20 +123,17 @@ fn moved() -> CommandError {
     CommandError::text("TRYAGAIN these slots are moving")
 }
 
-/// Requests from this site's own replicator.
+/// What the link of this site asks for.
 impl Server {
-    /// Fails unless this master may append to its stream now and is still in the term that the replicator
-    /// expects.
+    /// Fails unless this master may add to its stream now, and is what the link takes it for.
     fn check_term(&mut self, term: &str) -> CommandResult {
         self.stream_head()?;
         self.check_groups_agreed()?;
         if self.term()? != term {
-            return Err(CommandError::text("STALE this shard's master or slots have changed"));
+            return Err(CommandError::text("STALE this shard has another master or other slots by now"));
         }
         if !self.keyspace.is_active() {
-            return Err(CommandError::text(
-                "ERR this shard already had keys when active-active mode was enabled",
-            ));
+            return Err(CommandError::text("ERR this shard had keys before it was to be active-active"));
         }
         if !self.may_originate() || self.may_be_replaced() {
             return Err(CommandError::text("TRYAGAIN writes are held"));
@@ -152,10 +146,9 @@ impl Server {
         if is_own && !self.holds_slot(slot) && !self.is_passing(slot) { Ok(()) } else { Err(moved()) }
     }
 
-    /// `KV SITE UPDATE`, with alternating keys and updates. Returns the slots that are behind.
+    /// `KV SITE UPDATE`, with keys and updates in turn. Returns the slots that are behind.
     ///
-    /// When memory is full, the node skips the slots that would grow, reports them as behind and applies the
-    /// rest, so deletions still get through.
+    /// A full node leaves the slots behind that would grow, and goes on with the others. So removals still reach it.
     pub(crate) fn take_peer_updates(&mut self, term: &str, words: &[&[u8]]) -> Result<SlotSet, CommandError> {
         self.check_term(term)?;
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
@@ -185,10 +178,7 @@ impl Server {
                     Admission::Apply => server
                         .take_peer_update(key, update)
                         .inspect_err(|why| {
-                            warning!(
-                                "Failed to apply a write from another site, so its slot will be merged \
-                                 again: {why}"
-                            )
+                            warning!("A write of another site fails, so its slot is merged anew: {why}")
                         })
                         .is_err(),
                 };
@@ -227,9 +217,7 @@ impl Server {
                 return Err(out_of_memory());
             }
             if !copy.fits(&active::context(&self.keyspace, copy.slot)) {
-                return Err(CommandError::text(
-                    "STALE this shard has lost writes since the copy was requested",
-                ));
+                return Err(CommandError::text("STALE this shard has lost writes since it asked"));
             }
             let updates = active::merge(&self.keyspace, &copy)?;
             self.replication.sites.merged_slots += u64::from(!updates.is_empty());
@@ -255,9 +243,7 @@ impl Server {
     pub(crate) fn take_functions(&mut self, term: &str, payload: &[u8]) -> CommandResult {
         self.check_term(term)?;
         if self.replication.sites.writer.is_primary() {
-            return Err(CommandError::text(
-                "ERR this site is the primary, so its functions cannot be replaced by another site's",
-            ));
+            return Err(CommandError::text("ERR this site is the primary, whose functions count"));
         }
         let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];
         change_libraries(&mut self.functions, Args::new(&words), None)?;

@@ -1,5 +1,4 @@
-//! This node's view of the health of its shard peers, and the views that they report. See
-//! [`kv_core::opinion`].
+//! The state of the other nodes in the shard, as this node sees it, and as they report it. See [`kv_core::opinion`].
 
 use kv_core::id::NodeId;
 use kv_core::opinion::{Opinion, Trouble};
@@ -7,16 +6,16 @@ use kv_core::opinion::{Opinion, Trouble};
 use crate::peers::clock_ms;
 use crate::server::Server;
 
-/// This node's view of a shard peer.
+/// The state of another node in the shard, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hearing {
-    /// Whether this node considers the peer down.
+    /// Whether this node takes it for down.
     pub down: bool,
-    /// Whether a quorum considers the peer down.
+    /// Whether a quorum takes it for down.
     pub failed: bool,
-    /// Milliseconds since the peer's last reply, or since this node first learned of it.
+    /// The milliseconds since its last answer, or since this node first knew of it.
     pub silent_ms: u64,
-    /// Why the last poll failed.
+    /// Why it did not answer the last time.
     pub trouble: Option<Trouble>,
 }
 

@@ -1,8 +1,7 @@
-//! A node's shard membership and view of the cluster: identity, promises, shard configuration and cluster
-//! map.
+//! The place of a node in its shard, and its knowledge of the cluster: identity, promises, config, map.
 //!
-//! Architecture invariant: promises and configurations are persisted before they are acknowledged or
-//! reported. A node that has promised an epoch rejects anything from an older one.
+//! Architecture invariant: a promise and a config are on the disk before anybody is told of them. A node that promised
+//! an epoch refuses everything older.
 
 mod addresses;
 
@@ -22,7 +21,7 @@ use crate::server::connections::entrance::Side;
 use crate::unmanaged::StoredRoster;
 use crate::unmanaged::roster::Roster;
 
-/// Why a node rejects a request from the operator. The first word of the message is the error code.
+/// Why a node refuses a request of the operator. The first word of the text is the code of the error.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// The node has promised a newer epoch.
@@ -33,16 +32,16 @@ pub enum Refusal {
         /// The epoch that the node has promised.
         promised: Epoch,
     },
-    /// The node has accepted a different configuration for the same epoch.
+    /// The node has accepted another config with the same epoch.
     #[error("STALEEPOCH this node accepted another config under epoch {0}")]
     Conflict(Epoch),
-    /// The designated master has restarted and may have lost data that the election relied on.
-    #[error("STALEEPOCH this node has restarted and has not been asked since to become master in epoch {0}")]
+    /// The future master has restarted, and may have lost data that the election relied on.
+    #[error("STALEEPOCH this node started again, and was not asked since whether it leads under epoch {0}")]
     Unasked(Epoch),
-    /// The node has heard from its master recently, so it will not vote against it.
-    #[error("STICKY this node heard from its master {silent_ms} ms ago and does not vote against it")]
+    /// The node has heard its master recently, so it does not vote against it.
+    #[error("STICKY this node heard its master {silent_ms} ms ago and does not vote against it")]
     Sticky {
-        /// Time since the node last heard from its master.
+        /// How long ago it heard its master.
         silent_ms: u64,
     },
     /// The message is for another cluster or shard.
@@ -54,24 +53,23 @@ pub enum Refusal {
         shard: u16,
     },
     /// The node is not managed.
-    #[error("ERR this node was not started as part of a cluster (kv-cluster-uid)")]
+    #[error("ERR this node was not started for a cluster (kv-cluster-uid)")]
     Unmanaged,
     /// The config is not valid.
     #[error("ERR invalid config: {0}")]
     Invalid(#[from] InvalidConfig),
-    /// The promise could not be persisted.
+    /// The promise could not be written to the disk.
     #[error("ERR {0}")]
     State(#[from] StateError),
-    /// The node is not replicating from an external source.
-    #[error("ERR this node is not replicating from a source (spec.source)")]
+    /// The node follows no source.
+    #[error("ERR this node follows no source (spec.source)")]
     NoSource,
-    /// The configuration removes the source, but the node is still missing some of its data.
-    #[error("ERR this node does not have all of the data from {0} yet, and continues to replicate from it")]
+    /// The config ends the following of a source, but the node still lacks some of its data.
+    #[error("ERR this node does not have all of {0}, and goes on to follow it")]
     Incomplete(String),
-    /// The configuration hands over slots whose data has not been fully sent.
+    /// The config gives slots away, but not all of their data was sent.
     #[error(
-        "ERR the slots {0} cannot be handed over: writes to them must be paused and all their data sent \
-         first"
+        "ERR the slots {0} cannot be given away: not all that was written to them was sent, with writes held since"
     )]
     NotSent(SlotSet),
     /// The config adds slots, but not all of their data has arrived.
@@ -94,17 +92,17 @@ impl From<Unmoved> for Refusal {
 /// Where a slot is served, as seen from this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// On this node.
+    /// This node.
     Here,
-    /// Nowhere yet, because an election is in progress.
+    /// Nowhere yet. An election is running.
     Hold,
-    /// Temporarily nowhere, because the slot is being handed over between shards.
+    /// Nowhere for a moment. The slot is moving from one shard to another.
     Between,
-    /// On another node, or nowhere. Contains the error for the client (MOVED or CLUSTERDOWN).
+    /// At another node, or nowhere. This is the error for the client (MOVED or CLUSTERDOWN).
     Elsewhere(String),
 }
 
-/// The kind of address advertised to clients (`cluster-preferred-endpoint-type`).
+/// The addresses that clients are told to connect to (`cluster-preferred-endpoint-type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointType {
     /// IP addresses.
@@ -118,7 +116,7 @@ pub enum EndpointType {
     Arrival,
 }
 
-/// A node's shard membership and view of the cluster.
+/// The place of a node in its shard, and its knowledge of the cluster.
 #[derive(Debug)]
 pub struct Routing {
     file: NodeStateFile,
@@ -129,26 +127,24 @@ pub struct Routing {
     map_digest: String,
     /// The slots of each shard, as far as this node knows.
     known: Owners,
-    /// Slot-to-shard lookup table for routing requests.
+    /// The owner of each slot, so that requests find it quickly.
     owners: Vec<Option<u16>>,
-    /// The slots owned by this node's shard. Unlike `owners`, this set is small enough to stay in the CPU
-    /// caches.
+    /// The slots of this node's shard. Unlike `owners`, they stay in the processor's caches.
     own: SlotSet,
-    /// Whether this node's shard owns all slots.
+    /// Whether this node's shard has all slots.
     has_all: bool,
-    /// The local address that the current client connected to, and its string form. Set only if that address
-    /// is advertised to clients.
+    /// The address over which the present client came, and its text. Only set if clients are told this address.
     arrival: Option<(IpAddr, String)>,
-    /// The local address that the current client connected to.
+    /// The address of this node at which the present client came.
     entered_at: IpAddr,
     endpoint_type: EndpointType,
     data: DataState,
-    /// State of the old data while a full resync is in progress.
+    /// The state of the old data while a full synchronisation is running.
     before_sync: DataState,
     /// The write epoch: the epoch of the last barrier that the data contains.
     write_epoch: Epoch,
     cluster_enabled: bool,
-    /// Membership information in an unmanaged cluster, from which the map is derived.
+    /// In a cluster without an operator, what the nodes know of each other. The map is derived from it.
     pub(crate) stored: StoredRoster,
 }
 
@@ -164,11 +160,11 @@ pub struct Identity {
 }
 
 impl Routing {
-    /// Creates the routing state at startup. The directory may be a retained volume from an earlier cluster,
-    /// and is accepted if this node had the same name in that cluster.
+    /// The state of a node that has just started. The directory may come from an earlier cluster, whose volume was
+    /// kept. It is accepted if this node had the same name there.
     ///
     /// # Errors
-    /// Fails if the directory belongs to a node in another cluster or shard, or cannot be written.
+    /// If the directory belongs to a node of another cluster or shard, or cannot be written.
     pub fn new(
         mut file: NodeStateFile,
         identity: Option<Identity>,
@@ -185,7 +181,7 @@ impl Routing {
                 return Err(Refusal::WrongCluster { uid, shard: known.shard.unwrap_or_default() });
             }
             if !same_cluster {
-                crate::notice!("Taking over the data of {} from a previous cluster", identity.name);
+                crate::notice!("Takes over the data of {} in a cluster that there was before", identity.name);
                 file.update(|state| {
                     state.uid = Some(identity.uid.clone());
                     if let Some(config) = &mut state.config {
@@ -238,24 +234,24 @@ impl Routing {
         self.file.get().id
     }
 
-    /// The error that prevents promises from being persisted, if any.
+    /// Why promises cannot be stored on the disk, or `None` if they can.
     #[must_use]
     pub fn disk_error(&self) -> Option<&str> {
         self.file.error()
     }
 
-    /// Called periodically to retry a failed write.
+    /// Periodic work: tries a failed write again.
     pub fn tend(&mut self, now: Instant) {
         self.file.tend(now);
     }
 
-    /// The identity with which the node was started, or `None` if it is unmanaged.
+    /// The identity with which the node was started. `None` if it has no operator.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// Whether the node belongs to an operator-managed cluster.
+    /// Whether the node belongs to a cluster with an operator.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.identity.is_some()
@@ -273,13 +269,13 @@ impl Routing {
         self.file.get().config.as_ref()
     }
 
-    /// The key groups and the progress of any pending change.
+    /// The key groups, and how far a change of them is.
     #[inline]
     pub(crate) fn groups(&self) -> &Groups {
         self.file.groups()
     }
 
-    /// Persists a key group state unless the node has a newer one. Returns whether it was stored.
+    /// Stores a state of the key groups, unless the node has a newer one. Returns whether it did.
     pub(crate) fn take_groups(&mut self, next: Groups) -> Result<bool, StateError> {
         let takes = self.groups().gives_way_to(&next, self.config().is_some());
         if takes {
@@ -300,13 +296,13 @@ impl Routing {
         self.data
     }
 
-    /// Whether the node has data. During a full resync, the old data still counts.
+    /// Whether the node holds data. Old data counts while newer data is arriving.
     fn has_data(&self) -> bool {
         let held = if self.data == DataState::Syncing { self.before_sync } else { self.data };
         held != DataState::Empty
     }
 
-    /// Called when a full resync starts.
+    /// Called when a full synchronisation begins.
     pub fn begin_sync(&mut self) {
         if self.data != DataState::Syncing {
             self.before_sync = self.data;
@@ -314,14 +310,14 @@ impl Routing {
         self.data = DataState::Syncing;
     }
 
-    /// Called when a full resync fails. The old data is intact, so its previous state is restored.
+    /// Called when a full synchronisation fails. The old data is still there, and keeps its state.
     pub fn end_sync(&mut self) {
         if self.data == DataState::Syncing {
             self.data = self.before_sync;
         }
     }
 
-    /// Called when the old data is deleted during a full resync.
+    /// Called when the old data was deleted during a full synchronisation.
     pub fn lose_data(&mut self) {
         self.before_sync = DataState::Empty;
     }
@@ -331,19 +327,19 @@ impl Routing {
         self.data = data;
     }
 
-    /// The cluster map.
+    /// The map of the cluster.
     #[must_use]
     pub fn map(&self) -> Option<&ClusterMap> {
         self.map.as_ref()
     }
 
-    /// Digest of the serialised map.
+    /// The digest of the map's text.
     #[must_use]
     pub fn map_digest(&self) -> &str {
         &self.map_digest
     }
 
-    /// The node's promises and configuration. They have no effect on an unmanaged node.
+    /// The promises and the config of the node. Without an operator, they have no effect.
     pub(crate) fn standing(&self) -> Standing<'_> {
         Standing {
             id: self.id(),
@@ -366,32 +362,31 @@ impl Routing {
         self.file.get().renewing
     }
 
-    /// Whether the node has promised an epoch that is newer than its configuration and may have a different
-    /// master.
+    /// Whether the node has promised an epoch newer than its config's, and that epoch may have another master.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.standing().is_fenced()
     }
 
-    /// The node's current state.
+    /// The present state of the node.
     #[must_use]
     pub fn state(&self) -> NodeState {
         self.standing().state()
     }
 
-    /// Whether this node's promises allow it to accept writes.
+    /// Whether promises allow writes on this node.
     #[must_use]
     pub fn may_write(&self) -> bool {
         !self.is_managed() || self.state() == NodeState::Master
     }
 
-    /// Whether this node may serve replicas, which requires knowing that its own data is valid.
+    /// Whether this node may feed replicas. It may not before it knows that its own data is valid.
     #[must_use]
     pub fn may_feed(&self) -> bool {
         matches!(self.state(), NodeState::Master | NodeState::Replica) && self.data == DataState::Live
     }
 
-    /// Whether the current configuration makes this node the upstream of `child`.
+    /// Whether the present config names this node as the parent of `child`.
     #[must_use]
     pub fn feeds(&self, child: NodeId) -> bool {
         self.config()
@@ -399,7 +394,7 @@ impl Routing {
             .is_some_and(|member| member.parent == Some(self.id()))
     }
 
-    /// The identity that a managed node sends to its upstream.
+    /// The identity that a managed node sends to its parent.
     #[must_use]
     pub fn peer(&self) -> Option<(ClusterUid, u16, NodeId, Epoch)> {
         let identity = self.identity.as_ref()?;
@@ -407,7 +402,7 @@ impl Routing {
         Some((identity.uid.clone(), identity.shard, self.id(), epoch))
     }
 
-    /// Rejects messages addressed to another cluster or shard.
+    /// Refuses messages that are for another cluster or shard.
     ///
     /// # Errors
     /// [`Refusal::Unmanaged`], [`Refusal::WrongCluster`]
@@ -427,11 +422,11 @@ impl Routing {
         })
     }
 
-    /// Promises `epoch`. If `renewal` is set, that epoch's configuration must keep the same master. Repeating
-    /// a promise is allowed.
+    /// Promises `epoch`. With `renewal` the config of that epoch must keep the master. The same promise can be
+    /// repeated.
     ///
     /// # Errors
-    /// Fails if the node has promised a newer epoch or the promise cannot be persisted.
+    /// If the node has promised a newer epoch, or if the promise cannot be written.
     pub fn promise(&mut self, epoch: Epoch, renewal: bool) -> Result<(), Refusal> {
         let promise = self.standing().promise(epoch, renewal);
         let promise = promise.map_err(|promised| Refusal::StaleEpoch { asked: epoch, promised })?;
@@ -441,11 +436,11 @@ impl Routing {
         Ok(())
     }
 
-    /// Accepts a configuration. Returns false if it had already been accepted.
+    /// Accepts a config. Returns false if it was accepted before.
     ///
     /// # Errors
-    /// Fails if the node has promised a newer epoch or accepted a different configuration for the same epoch,
-    /// or if the configuration is invalid or cannot be persisted.
+    /// If the node has promised a newer epoch or has accepted another config with the same epoch. Also if the config is
+    /// not valid, or cannot be written.
     pub fn accept(&mut self, config: ShardConfig) -> Result<bool, Refusal> {
         self.check_target(&config.uid, config.shard)?;
         config.validate()?;
@@ -481,10 +476,10 @@ impl Routing {
         self.write_epoch = epoch;
     }
 
-    /// Accepts a map from the operator, keeping the highest-epoch configuration for each shard.
+    /// Accepts the map of the operator. For each shard, the config with the highest epoch is kept.
     ///
     /// # Errors
-    /// Fails if the map belongs to another cluster.
+    /// If the map belongs to another cluster.
     pub fn set_map(&mut self, mut map: ClusterMap, digest: String) -> Result<(), Refusal> {
         let identity = self.identity.as_ref().ok_or(Refusal::Unmanaged)?;
         if map.uid != identity.uid {
@@ -500,11 +495,11 @@ impl Routing {
         Ok(())
     }
 
-    /// Merges a partial map that another shard's master announces when no operator does. Returns whether
-    /// anything changed.
+    /// Adds what the masters of other shards report about these, in case no operator does. Returns whether anything is
+    /// new.
     ///
     /// # Errors
-    /// Fails if the map belongs to another cluster or contains an invalid configuration.
+    /// If the report belongs to another cluster, or if a config is not valid.
     pub fn learn(&mut self, part: ClusterMap) -> Result<bool, Refusal> {
         let identity = self.identity.as_ref().ok_or(Refusal::Unmanaged)?;
         if part.uid != identity.uid {
@@ -528,13 +523,13 @@ impl Routing {
         if news {
             self.file.keep_map(&map);
             self.map = Some(map);
-            self.map_digest = String::new(); // the map no longer matches the operator's
+            self.map_digest = String::new(); // of an operator's map, which this is not
             self.rebuild_owners();
         }
         Ok(news)
     }
 
-    /// The configurations of all shards. For this node's own shard, the one that it has accepted is used.
+    /// The configs of all shards. That of this node's shard is the one that it accepted.
     pub fn shards(&self) -> impl Iterator<Item = &ShardConfig> {
         known_shards(self.config(), self.map.as_ref())
     }
@@ -547,12 +542,12 @@ impl Routing {
         self.config().into_iter().chain(told).max_by_key(|config| config.epoch)
     }
 
-    /// Persists the roster and the ID that it assigns to this node.
+    /// Writes the roster to the disk, with the id that it gives this node.
     pub(crate) fn store_roster(&mut self, roster: Roster) -> Result<(), StateError> {
         self.file.update(|state| (state.id, state.roster) = (roster.me(), Some(roster)))
     }
 
-    /// Sets the map derived from the roster.
+    /// Sets the map that follows from the roster.
     pub(crate) fn show_map(&mut self, map: Option<ClusterMap>) {
         self.map = map;
         self.rebuild_owners();
@@ -573,8 +568,8 @@ impl Routing {
         self.has_all = self.own.len() == usize::from(SLOT_COUNT) && !self.is_between();
     }
 
-    /// Whether the node is managed and its shard owns all slots, so that clients need not be cluster-aware.
-    /// Other shards without slots may exist.
+    /// Whether the node has an operator, and its shard has all slots. Clients then need not know that there is a
+    /// cluster. There may be other shards without slots.
     #[must_use]
     pub fn has_all_slots(&self) -> bool {
         self.has_all
@@ -593,7 +588,7 @@ impl Routing {
         own.map(|config| self.shown(config.shard)).unwrap_or_default()
     }
 
-    /// Whether this shard has slots that are temporarily unserved during a handover.
+    /// Whether this node's shard has slots that no node serves for a moment.
     #[must_use]
     pub fn is_between(&self) -> bool {
         !self.known.between().is_empty() || self.has_given_slots()
@@ -605,7 +600,7 @@ impl Routing {
         self.owners.get(usize::from(slot)).copied().flatten()
     }
 
-    /// Determines where a request for a slot can be served. Redirections use the address for `side`.
+    /// Where a request for a slot can be served. A redirection names an address on `side`.
     #[must_use]
     pub fn route(&self, slot: Slot, writes: bool, readonly: bool, side: Side) -> Route {
         if !self.cluster_enabled {
@@ -623,7 +618,7 @@ impl Routing {
             Some(_) => match self.state() {
                 NodeState::Master if self.known.between().contains(slot) => Route::Between,
                 NodeState::Master => Route::Here,
-                // Clients can keep reading from a replica during an election.
+                // Clients can read from a replica while a new master is elected.
                 NodeState::Replica | NodeState::Fenced
                     if readonly && !writes && self.has_data() && !self.is_master_of_config() =>
                 {
@@ -639,7 +634,7 @@ impl Routing {
         self.config().is_some_and(|config| config.master == self.id())
     }
 
-    /// Builds a redirection to this shard's master.
+    /// The redirection to the master of this shard.
     #[must_use]
     pub fn to_master(&self, slot: Slot, side: Side) -> Route {
         self.moved(slot, self.newest_own().map(|config| config.master), side)
@@ -657,9 +652,9 @@ impl Routing {
     }
 }
 
-/// Whether the node had this name in the earlier cluster described by `config`. If the node is no longer a
-/// member, its name must match the members' names except for the ordinal. Without a configuration, there was
-/// no earlier cluster whose data could be adopted by mistake.
+/// Whether the node had this name in an earlier cluster with this config. If the config no longer contains the node,
+/// its name must differ from those of other members only in the number at the end. Without a config there was no
+/// cluster whose data could be taken by mistake.
 fn had_name(config: Option<&ShardConfig>, id: NodeId, name: &str) -> bool {
     let shard = |name: &str| name.rsplit_once('-').map(|(shard, _)| shard.to_owned());
     let Some(config) = config else { return true };

@@ -1,34 +1,34 @@
-//! Active expiry.
+//! The search for expired keys.
 //!
-//! In each `hz` period, the scan for expired keys may use a share of CPU time set by `active-expire-effort`.
-//! It runs in sub-millisecond slices, with an event loop iteration between them. It stops once only a small
-//! fraction of the sampled keys have expired, which indicates that few are left.
+//! In each period of `hz` the search may take a part of the processor's time, which `active-expire-effort` sets. It
+//! runs in slices of less than a millisecond, with a turn of the event loop between them. It stops when only few of the
+//! checked keys had expired, because few are left then.
 
 use std::time::{Duration, Instant};
 
 use crate::keyspace::ExpirySearch;
 use crate::server::Server;
 
-/// Maximum duration of a time slice.
+/// The longest time for one slice.
 const SLICE: Duration = Duration::from_micros(500);
 
-/// Number of keys sampled between clock checks.
+/// How many keys are checked between two looks at the clock.
 const STEP: usize = 100;
 
-/// Active expiry state for the current period.
+/// The state of the search in the present period.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Pace {
-    /// Remaining time budget for this period.
+    /// The time that is left in this period.
     left: Duration,
-    /// Whether the scan should continue.
+    /// The search should continue.
     goes_on: bool,
-    /// Active expiry is disabled by `DEBUG SET-ACTIVE-EXPIRE 0`.
+    /// The search is switched off by `DEBUG SET-ACTIVE-EXPIRE 0`.
     off: bool,
 }
 
 impl Pace {
     fn begin(&mut self, period: Duration, effort: u32) {
-        // As in Redis: 25% of the period, plus up to 18% depending on the effort.
+        // As in Redis, a quarter of the time, and up to 18 % more.
         self.left = period * (25 + 2 * effort.saturating_sub(1)) / 100;
         self.goes_on = true;
     }
@@ -38,8 +38,8 @@ impl Pace {
         self.goes_on && !self.left.is_zero() && !self.off
     }
 
-    /// Runs one slice and returns its counts. The scan stops once at most `stale` percent of the sampled keys
-    /// have expired.
+    /// Runs one slice. The search ends when at most `stale` percent of the checked keys had expired. Returns what was
+    /// found.
     fn slice(
         &mut self,
         stale: usize,
@@ -72,18 +72,18 @@ impl Server {
         }
     }
 
-    /// Enables or disables active expiry. When it is disabled, expired keys are only removed on access.
+    /// Switches the search on or off. Without it, expired keys are removed only when a command uses them.
     pub(crate) fn look_for_expired(&mut self, looks: bool) {
         self.storage.expiry.off = !looks;
     }
 
-    /// Whether active expiry has more to do in this period.
+    /// Whether the search should continue in this period.
     pub(in crate::server) fn is_expiring(&self) -> bool {
         let may_remove = || self.may_remove_keys() || (self.keyspace.is_active() && self.may_originate());
         self.storage.expiry.is_due() && may_remove() && !self.keyspace.tuning().imports
     }
 
-    /// Runs one time slice of active expiry.
+    /// Searches for expired keys for a short time, and removes them.
     pub(in crate::server) fn expire_slice(&mut self) {
         if !self.is_expiring() {
             return;
@@ -123,7 +123,7 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_millis(100);
 
-    /// Returns the slice durations for one period, where each scan step takes `step` and returns `found`.
+    /// The durations of the slices in one period. Each step of the search takes `step`, and returns `found`.
     fn period(effort: u32, step: Duration, found: ExpirySearch) -> Vec<Duration> {
         let start = Instant::now();
         let now = Cell::new(start);
@@ -155,7 +155,7 @@ mod tests {
             let wanted = PERIOD * share / 100;
             assert!(total >= wanted && total < wanted + Duration::from_micros(30), "{total:?}");
         }
-        // One long step uses up the budget for the whole period.
+        // A long step is the last one of its period.
         assert_eq!(period(1, Duration::from_millis(60), many).len(), 1);
     }
 

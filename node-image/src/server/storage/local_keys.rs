@@ -1,5 +1,5 @@
-//! Tracks keys whose TTL was set by a client of a writable replica. The master is unaware of those TTLs, so
-//! the replica expires the keys itself.
+//! Keys that clients of a writable replica have given a time to live. The master does not know of that, so the replica
+//! removes them itself.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,26 +8,24 @@ use crate::command::{Args, CommandSpec};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
 use crate::server::{ClientKey, Server};
 
-/// Number of keys checked per `hz` period.
+/// How many of the keys are checked in one period of `hz`.
 const CHECKED: usize = 1000;
 
 /// A database and a key.
 type Name = (usize, Box<[u8]>);
 
-/// The tracked keys and the sweep position.
+/// The keys, and how far they were checked.
 #[derive(Debug, Default)]
 pub(super) struct LocalKeys {
-    /// Each key with its locally set expiry time. If the time changes, the master is responsible for the key
-    /// again.
+    /// Each key with the time that it was given here. With another time it is the master's again.
     names: BTreeMap<Name, u64>,
     last: Option<Name>,
-    /// The keys of the write in progress, with their previous expiry times.
+    /// The keys of the write that runs, with their times before it.
     named: Vec<(Name, u64)>,
 }
 
 impl LocalKeys {
-    /// Checks the next `count` keys. Calls `visit` for those whose expiry time is unchanged, and stops
-    /// tracking the rest.
+    /// Calls `visit` for those of the next `count` keys that still have their time, and forgets the others.
     fn sweep(&mut self, keyspace: &mut Keyspace, count: usize, visit: impl Fn(&mut Keyspace, &Name)) {
         let from = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.names.range((from, Bound::Unbounded)).take(count);
@@ -44,18 +42,18 @@ impl LocalKeys {
     }
 }
 
-/// A key's expiry time, or 0 if it has none or does not exist.
+/// When a key expires; 0 if it does not, or is missing.
 fn expiry(keyspace: &Keyspace, (db, key): &Name) -> u64 {
     keyspace.peek(At { db: *db, now: 0 }, key).map_or(0, |entry| entry.expire_at)
 }
 
 impl Server {
-    /// Number of keys that this replica expires locally.
+    /// The number of keys that this node removes itself although it is a replica.
     pub(crate) fn local_expiring_keys(&self) -> usize {
         self.storage.local_keys.names.len()
     }
 
-    /// Records the expiry times of a write's keys before a replica runs the write for a client.
+    /// Records when the keys of a write expire, before a replica runs it for a client.
     #[cold]
     pub(in crate::server) fn begin_local_write(
         &mut self,
@@ -73,22 +71,20 @@ impl Server {
         }
     }
 
-    /// Starts tracking the keys whose TTL the write has set. Keys that it only read are still expired by the
-    /// master.
+    /// Remembers the keys to which that write has given a time. Those that it only read stay the master's.
     #[cold]
     pub(in crate::server) fn end_local_write(&mut self) {
         let local = &mut self.storage.local_keys;
         for (name, before) in std::mem::take(&mut local.named) {
             let time = expiry(&self.keyspace, &name);
             if time != 0 && time != before && local.names.insert(name, time).is_none() {
-                // Sweep two entries per insertion, so that stale entries are dropped faster than new ones
-                // arrive.
+                // Keys that are gone are forgotten faster than new ones come.
                 local.sweep(&mut self.keyspace, 2, |_, _| {});
             }
         }
     }
 
-    /// Removes a batch of tracked keys that have expired. A master does not need the list and clears it.
+    /// Removes some of these keys if they have expired. A master has no use for the list.
     pub(super) fn expire_local_keys(&mut self) {
         if self.replication.link().is_none() {
             self.storage.local_keys = LocalKeys::default();

@@ -1,10 +1,8 @@
-//! Client-side caching (`CLIENT TRACKING`): notifies clients when keys that they may have cached become
-//! invalid.
+//! Client-side caching (`CLIENT TRACKING`): tells clients when keys that they may have cached are no longer valid.
 //!
-//! The keyspace records every changed key, regardless of the cause. That list is drained before and after
-//! each client command and at the end of each tick. An invalidation is queued after all earlier replies, so
-//! it never overtakes the value that it invalidates. As in Redis, keys with the same name in different
-//! databases are treated as one key.
+//! The keyspace lists what changes, whatever the cause. The list is read before and after each command of a client, and
+//! at the end of each tick. A message joins the output behind all earlier replies, so it never overtakes the value that
+//! it is about. As in Redis, keys of the same name in different databases count as one.
 
 mod messages;
 mod prefixes;
@@ -20,29 +18,28 @@ use crate::command::{Args, CommandResult, CommandSpec, Flags};
 use crate::keyspace::Changes;
 use crate::server::{Client, ClientKey, Server};
 
-/// Number of keys evicted at a time from a table that exceeds `tracking-table-max-keys`, in addition to the
-/// number that the command added.
+/// How many keys beyond `tracking-table-max-keys` are given up at a time, besides as many as a command has added.
 const SHED: usize = 100;
 
 /// How this node learns of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Supply {
-    /// The node may miss changes: its upstream link is down, or another node may have become master.
+    /// It may not learn of them: it has no link to its parent, or another node may lead by now.
     #[default]
     Cut,
     Leading,
-    /// From the upstream, over the link with this generation number.
+    /// From the parent. The number is the generation of the link.
     Following(u64),
 }
 
-/// Tracking clients and the keys that they may have cached.
+/// The clients that cache keys, and the keys that they may have.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
-    /// Tracking clients by ID.
+    /// The clients by their ids.
     clients: BTreeMap<u64, ClientKey>,
     readers: readers::Readers,
     prefixes: prefixes::Prefixes,
-    /// IDs of clients that have missed messages because they were not reading.
+    /// The ids of clients that have missed messages, because they did not read.
     behind: BTreeSet<u64>,
     supply: Supply,
     /// The slots of this node's shard.
@@ -50,39 +47,39 @@ pub(crate) struct Tracking {
 }
 
 impl Tracking {
-    /// Whether any client has tracking enabled.
+    /// Whether any client caches keys.
     #[inline]
     pub(in crate::server) fn is_used(&self) -> bool {
         !self.clients.is_empty()
     }
 
-    /// Number of clients with tracking enabled.
+    /// The number of clients that cache keys.
     pub(crate) fn clients(&self) -> usize {
         self.clients.len()
     }
 
-    /// Total numbers of tracked keys, key readers and prefixes.
+    /// The numbers of tracked keys, of their readers, and of prefixes.
     pub(crate) fn totals(&self) -> (usize, usize, usize) {
         (self.readers.keys(), self.readers.items(), self.prefixes.len())
     }
 }
 
 impl Client {
-    /// The client's tracking state, if tracking is enabled.
+    /// What the client has asked to be told, if it caches keys.
     #[must_use]
     pub fn tracker(&self) -> Option<&Tracker> {
         self.session.as_ref()?.tracker.as_deref()
     }
 
-    /// The client's tracking state, if tracking is enabled.
+    /// What the client has asked to be told, if it caches keys.
     pub fn tracker_mut(&mut self) -> Option<&mut Tracker> {
         self.session.as_mut()?.tracker.as_deref_mut()
     }
 }
 
 impl Server {
-    /// `CLIENT TRACKING ON`: enables tracking for a client or updates its options. Fails if the prefixes
-    /// overlap or are too large.
+    /// `CLIENT TRACKING ON`: begins to track keys for a client, or changes its options.
+    /// Fails if prefixes overlap or are too large.
     pub(crate) fn begin_tracking(&mut self, key: ClientKey, wishes: &Wishes<'_>) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let (id, most) = (client.id, self.tunables.query_buffer);
@@ -102,7 +99,7 @@ impl Server {
         Ok(())
     }
 
-    /// Disables tracking for a client, if it is enabled.
+    /// Ends the tracking for a client, if there is any.
     pub(crate) fn end_tracking(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let Some(tracker) = client.session.as_mut().and_then(|session| session.tracker.take()) else {
@@ -124,7 +121,7 @@ impl Server {
         let Some(client) = self.clients.get(key) else { return };
         let (id, caches) = (client.id, client.tracker().is_some_and(Tracker::caches_reads));
         self.invalidate_changed(Some(id));
-        // The commands that a script calls are tracked individually.
+        // The commands within a script are tracked themselves.
         if caches && spec.flags.contains(Flags::READONLY) && spec.has_keys() && !spec.runs_script() {
             let Tracking { readers, clients, .. } = &mut self.tracking;
             for index in spec.keys.indices(args) {
@@ -136,7 +133,7 @@ impl Server {
 
     /// Invalidates the keys that have changed since the last call. `by` is the id of the client that changed them.
     pub(in crate::server) fn invalidate_changed(&mut self, by: Option<u64>) {
-        // No change list means that the keyspace has just been loaded from files.
+        // Without a list, the keyspace is a new one that was loaded from files.
         let changes = self.keyspace.take_changes().unwrap_or(Changes { keys: Vec::new(), all: true });
         if changes.all {
             self.keyspace.list_changes(self.tracking.is_used());
@@ -148,7 +145,7 @@ impl Server {
         }
     }
 
-    /// Sends an invalidation to a key's readers and stops tracking the key.
+    /// Tells the readers of a key to drop it, and forgets them.
     fn tell_readers(&mut self, name: &[u8], by: Option<u64>) {
         for id in self.tracking.readers.take(name) {
             let hears = |it: &Tracker| it.mode != Mode::Broadcast && !(it.no_loop && by == Some(id));
@@ -168,7 +165,7 @@ impl Server {
         ids.into_iter().for_each(|id| self.send_invalidation(id, None));
     }
 
-    /// Evicts up to `count` keys from the tracking table while it exceeds `tracking-table-max-keys`.
+    /// Gives up at most `count` keys while there are more than `tracking-table-max-keys`.
     fn shed_keys(&mut self, count: usize) {
         for _ in 0..count {
             if !self.tracks_too_many() {
@@ -179,7 +176,7 @@ impl Server {
         }
     }
 
-    /// Whether the tracking table exceeds its limit.
+    /// Whether keys are still to be given up.
     pub(in crate::server) fn tracks_too_many(&self) -> bool {
         self.tracking.readers.exceed(self.tunables.tracked_keys)
     }
@@ -190,7 +187,7 @@ impl Server {
         let supply = self.supply();
         let before = std::mem::replace(&mut self.tracking.supply, supply);
         if before != supply && before != Supply::Cut {
-            self.invalidate_all(); // clients might not be notified of later changes
+            self.invalidate_all(); // nobody may tell the clients of the next changes
         }
         self.shed_keys(10 * SHED);
         for (written, listeners) in self.tracking.prefixes.take_written() {
@@ -224,11 +221,9 @@ impl Server {
         (0..SLOT_COUNT).filter(|slot| self.routing.owner(*slot) == Some(shard)).collect()
     }
 
-    /// Called when slot ownership changes. Invalidates tracked keys in slots that have moved away, whether or
-    /// not the keys exist.
+    /// Called after a change of slots. Invalidates the keys of slots that have left, whether these keys exist or not.
     pub(crate) fn invalidate_foreign_keys(&mut self) {
-        /// Scanning more tracked keys than this would stall the data thread, so everything is invalidated
-        /// instead.
+        /// To search more tracked keys would hold the data thread, so all are invalidated then.
         const MOST_SEARCHED: usize = 50_000;
         if !self.tracking.is_used() {
             return;
@@ -245,7 +240,7 @@ impl Server {
         {
             self.tell_readers(&name, None);
         }
-        // The keys cached by broadcast clients are unknown.
+        // The keys of clients with prefixes are not known.
         let listens = |id: &u64| self.tracker(*id).is_some_and(|tracker| tracker.mode == Mode::Broadcast);
         let ids: Vec<u64> = self.tracking.clients.keys().copied().filter(listens).collect();
         ids.into_iter().for_each(|id| self.send_invalidation(id, None));

@@ -1,4 +1,4 @@
-//! Per-client `CLIENT TRACKING` options and state.
+//! What one client has asked to be told (`CLIENT TRACKING`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,22 +7,22 @@ use super::prefixes::overlap;
 use crate::command::CommandError;
 use crate::server::ClientKey;
 
-/// Memory overhead of a prefix with one listener, excluding the prefix bytes.
+/// The memory of a prefix that has one listener, besides its bytes.
 const OVERHEAD: usize = 128;
-/// Per-listener memory cost of a prefix: a reference into the shared table.
+/// What a prefix takes of each listener: a reference into the node's table.
 const REFERENCE: usize = 24;
 
-/// Which keys a client receives invalidations for.
+/// The keys that a client hears of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// All keys that the client has read.
+    /// All keys that it has read.
     #[default]
     Reads,
-    /// Only keys read immediately after `CLIENT CACHING YES`.
+    /// The keys that it has read directly after `CLIENT CACHING YES`.
     OptIn,
-    /// All keys read, except immediately after `CLIENT CACHING NO`.
+    /// The keys that it has read, except directly after `CLIENT CACHING NO`.
     OptOut,
-    /// All keys that match one of the client's prefixes.
+    /// All keys that begin with one of its prefixes.
     Broadcast,
 }
 
@@ -38,26 +38,26 @@ pub(super) enum Exception {
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Debug, Default)]
 pub struct Wishes<'a> {
-    /// Which keys to track.
+    /// The keys to hear of.
     pub mode: Mode,
-    /// ID and key of the client that invalidations are redirected to.
+    /// The id and the key of the client that gets the messages instead.
     pub redirect: Option<(u64, ClientKey)>,
-    /// Skip invalidations caused by the client's own writes.
+    /// The client does not hear of its own writes.
     pub no_loop: bool,
     /// The prefixes to add.
     pub prefixes: Vec<&'a [u8]>,
 }
 
-/// State of a client with tracking enabled.
+/// The state of a client that caches keys.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    /// Which keys to track.
+    /// The keys to hear of.
     pub mode: Mode,
-    /// ID and key of the client that invalidations are redirected to.
+    /// The id and the key of the client that gets the messages instead.
     pub redirect: Option<(u64, ClientKey)>,
-    /// The redirect target was found to have disconnected.
+    /// A message found that this client has gone.
     pub is_broken: bool,
-    /// Skip invalidations caused by the client's own writes.
+    /// The client does not hear of its own writes.
     pub no_loop: bool,
     pub(super) prefixes: BTreeSet<Arc<[u8]>>,
     pub(super) exception: Exception,
@@ -65,9 +65,9 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Applies the options of `CLIENT TRACKING ON`. The prefixes may use up to `most` bytes. `listen` is
-    /// called with each new prefix and returns the copy to store. Fails without changing anything if the
-    /// prefixes overlap or are too large.
+    /// Takes the options of `CLIENT TRACKING ON`. The prefixes may take `most` bytes. `listen` gets each new one, and returns the
+    /// copy to keep.
+    /// Fails if prefixes overlap or are too large. Nothing changes then.
     pub(super) fn adopt(
         &mut self,
         wishes: &Wishes<'_>,
@@ -108,20 +108,18 @@ impl Tracker {
         self.prefixes.iter().map(AsRef::as_ref)
     }
 
-    /// Memory that the prefixes would use if they were not shared with other clients. Limits are based on
-    /// this value.
+    /// Bytes that the prefixes take if no other client has them. Limits go by this.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The portion of [`Tracker::bytes`] that is in the table shared by all clients. As in Valkey, `tot-mem`
-    /// excludes it.
+    /// The part of [`Tracker::bytes`] in the node's table, which all clients share. As in Valkey, `tot-mem` leaves it out.
     pub(in crate::server) fn shared_bytes(&self) -> usize {
         self.bytes.saturating_sub(self.prefixes.len() * REFERENCE)
     }
 
-    /// `CLIENT CACHING`: overrides the mode for the next command, or for the rest of the current transaction.
+    /// `CLIENT CACHING`: the next command is an exception from the mode. Within a transaction the rest of it is.
     pub fn make_exception(&mut self, in_transaction: bool) {
         self.exception = if in_transaction { Exception::Present } else { Exception::Next };
     }
@@ -132,8 +130,8 @@ impl Tracker {
         self.exception != Exception::None
     }
 
-    /// Called before each request outside a transaction, with the command's name. `CLIENT` and `ASKING` only
-    /// set up the next command, so they do not consume a `CLIENT CACHING` override.
+    /// Called before each request outside of a transaction. `name` is its command. `CLIENT` and `ASKING` only prepare
+    /// another command, so an exception waits for that one.
     pub(in crate::server) fn begin_request(&mut self, name: &str) {
         self.exception = match self.exception {
             Exception::Next if matches!(name, "client" | "asking") => Exception::Next,
@@ -142,7 +140,7 @@ impl Tracker {
         };
     }
 
-    /// Whether the client caches the keys that the current command reads.
+    /// Whether the client caches what the present command reads.
     pub(super) fn caches_reads(&self) -> bool {
         match self.mode {
             Mode::Reads => true,

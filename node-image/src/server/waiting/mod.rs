@@ -1,5 +1,5 @@
-//! Blocking commands, which wait for a key (BLPOP), for replicas (WAIT) or for a replication offset
-//! (WAITOFFSET). Requests that are not allowed to run yet are held by `gate/` instead.
+//! Commands that wait by design: for a key (BLPOP), for replicas (WAIT), or for the stream (WAITOFFSET). Requests that
+//! may not run yet are held by `gate/`.
 
 pub(super) mod blocking;
 mod offsets;
@@ -7,12 +7,12 @@ mod wait;
 
 use super::ClientKey;
 
-/// Blocked clients.
+/// The clients that wait.
 #[derive(Default)]
 pub(crate) struct Waits {
-    /// Clients blocked on keys.
+    /// Clients that wait for keys.
     queues: blocking::Queues,
-    /// Clients blocked in WAIT, WAITAOF or WAITOFFSET. May contain stale entries.
+    /// Clients that wait because of WAIT, WAITAOF or WAITOFFSET. Some may have stopped waiting.
     clients: Vec<ClientKey>,
 }
 

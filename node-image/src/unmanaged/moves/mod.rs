@@ -1,5 +1,5 @@
-//! Coordinates slot migrations, which the operator does in a managed cluster. The protocol is in
-//! `roster/offers.rs`, and `server/shard/moves/` copies the keys.
+//! The steps of slot moves that an operator takes elsewhere. `roster/offers.rs` has the rules, and `server/shard/moves/`
+//! copies the keys.
 
 mod imports;
 mod source;
@@ -10,18 +10,18 @@ use kv_core::slot::SlotSet;
 use crate::server::Server;
 pub(super) use source::Orders;
 
-/// Maximum number of concurrent migrations per master, in each direction.
+/// How many moves a master is the source of at a time, and how many it is the target of.
 const MOST_RUNNING: usize = 8;
 
 impl Server {
-    /// Advances this node's outgoing and incoming migrations.
+    /// Does what is due for the moves from and to this node.
     pub(crate) fn step_unmanaged_moves(&mut self) {
         self.step_source();
         self.step_target();
         self.watch_imports();
     }
 
-    /// Whether an unmanaged migration may have left keys in these slots that still need to be deleted.
+    /// Whether a move without an operator may have left keys in these slots that are still to be deleted.
     fn has_strays(&self, slots: &SlotSet) -> bool {
         let strays = self.routing.strays().intersection(slots);
         let sizes = self.keyspace.slot_sizes();

@@ -1,5 +1,4 @@
-//! Invariants that must hold for arbitrary input. Each check takes the fuzzer's input and panics on a
-//! violation.
+//! What must hold for any bytes whatever. Each check takes the fuzzer's input, and panics if something does not.
 
 pub mod aof;
 pub mod commands;
@@ -8,7 +7,7 @@ pub mod resp;
 
 use crate::commands::generate::Source;
 
-/// Fuzzer input used as a source of choices. Once it is exhausted, every choice is 0.
+/// Bytes that choices are drawn from: all choices are 0 when they are used up.
 pub struct Bytes<'a>(pub &'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -25,14 +24,14 @@ impl<'a> Bytes<'a> {
         taken
     }
 
-    /// Reads a byte string with a two-byte length prefix.
+    /// Bytes behind their length, which takes two bytes.
     pub fn part(&mut self) -> &'a [u8] {
         let len = u16::from_le_bytes([self.byte(), self.byte()]);
         self.take(len.into())
     }
 }
 
-/// Encodes a byte string for [`Bytes::part`].
+/// What [`Bytes::part`] reads.
 pub fn part(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_le_bytes(), bytes].concat()
 }

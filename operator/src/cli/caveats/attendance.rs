@@ -1,4 +1,4 @@
-//! Determines from the leader election Lease whether an operator is active.
+//! Whether an operator acts, by its Lease.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
@@ -10,21 +10,20 @@ use kube::{Client, Resource};
 
 use crate::cli::Failure;
 
-/// Possible reasons why the API server denies access to a Lease. Uninstalling the operator also removes the
-/// permission.
+/// Why the API server refuses to show a Lease. An operator that is uninstalled takes that right with it.
 const FORBIDDEN: &str =
-    "you are not in any group listed in the chart value leaseReaders, or the operator was uninstalled";
+    "the chart's value leaseReaders names no group of yours, or the operator was uninstalled";
 
-/// Operator liveness, as indicated by the leader election Lease.
+/// What a Lease says of the operators that compete for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Attendance {
-    /// An operator holds the Lease.
+    /// One of them holds it.
     Present,
-    /// The Lease was last renewed at `since`. `now` is the API server's current time.
+    /// Nobody has renewed it since then. `now` is the time of the API server.
     Absent { since: Timestamp, now: Timestamp },
-    /// The Lease does not exist.
+    /// It does not exist.
     Gone,
-    /// The Lease cannot be read, for the given reason.
+    /// It cannot be read, for this reason.
     Unknown(String),
 }
 
@@ -36,16 +35,15 @@ impl Attendance {
     }
 
     async fn read(client: &Client, lease: &str) -> Result<Self, Failure> {
-        // Validate the name: it becomes part of the URL path, and anyone who can edit the KvCluster controls
-        // it.
+        // Whoever may change the KvCluster chooses the text, which becomes a part of the path.
         let is_name = |name: &str| {
             name.starts_with(|first: char| first.is_ascii_alphanumeric())
                 && name.chars().all(|char| char.is_ascii_alphanumeric() || "-.".contains(char))
         };
         let parts = lease.split_once('/').filter(|(namespace, name)| is_name(namespace) && is_name(name));
-        let (namespace, name) = parts.ok_or("invalid Lease name")?;
+        let (namespace, name) = parts.ok_or("that is no name of a Lease")?;
         let request = Request::new(Lease::url_path(&(), Some(namespace))).get(name, &GetParams::default())?;
-        // Read the raw response to get its `Date` header, because the local clock may be wrong.
+        // The answer is read here for its time: the clock of the user's machine may be wrong.
         let (head, body) = client.send(request.map(Body::from)).await?.into_parts();
         match head.status.as_u16() {
             200 => {}

@@ -1,5 +1,4 @@
-//! A connection to a node. It may be tunnelled through the API server, and may carry push messages as well as
-//! replies.
+//! One connection to a node. It may lead through the API server, and may carry messages that answer no request.
 
 use std::io;
 use std::time::Duration;
@@ -16,13 +15,13 @@ use crate::cli::reach::{Node, Reach};
 use crate::engine::dialer::handshake;
 use crate::gameday::Stream;
 
-/// Timeout for connecting and authenticating to a node, and for fetching the cluster topology.
+/// How long a node may take to accept a connection and a login, or to describe the cluster.
 pub(in crate::cli) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
-/// Number of bytes to reserve for each read.
+/// How much is read at a time.
 const CHUNK: usize = 16 << 10;
 
-/// The reason why a command received no reply.
+/// Why a command has no reply.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum Error {
     #[error("{node} cannot be reached: {why}")]
@@ -30,15 +29,14 @@ pub(in crate::cli) enum Error {
     #[error("cannot connect to {node}: {why}")]
     Denied { node: String, why: String },
     #[error(
-        "{node} rejected authentication as user {user}: {why} (use --user to select another user; a new \
-         password takes a few seconds to take effect)"
+        "{node} refuses the login of the user {user}: {why} (--user names another one; a new password takes some seconds to arrive)"
     )]
     Login { node: String, user: String, why: String },
-    #[error("{node} rejected {command}: {why}")]
+    #[error("{node} refuses {command}: {why}")]
     Setting { node: String, command: String, why: String },
-    #[error("the connection to {node} was lost before the reply arrived, so the command may have run: {why}")]
+    #[error("the connection to {node} has ended before its reply, and the command may have run: {why}")]
     Lost { node: String, why: io::Error },
-    /// The cluster as a whole is currently unavailable.
+    /// The cluster as a whole does not serve at present.
     #[error("{0}")]
     Down(String),
     /// The nodes or their slots cannot be listed.
@@ -47,13 +45,13 @@ pub(in crate::cli) enum Error {
 }
 
 impl Error {
-    /// Whether a retry is safe (nothing was sent) and may succeed.
+    /// Whether nothing was sent, and a later attempt may succeed.
     pub(super) const fn may_pass(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Down(_))
     }
 }
 
-/// A request to a node.
+/// What is asked of a node.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request<'a> {
     One(&'a Words),
@@ -61,20 +59,19 @@ pub(super) enum Request<'a> {
     Transaction(&'a [Vec<Vec<u8>>]),
 }
 
-/// An authenticated connection.
+/// A connection that is logged in.
 pub(in crate::cli) struct Link {
     stream: Stream,
     input: Vec<u8>,
     scanner: Scanner,
     /// Whether `WATCH` has succeeded on this connection.
     pub(super) watches: bool,
-    /// Whether the connection was left in an unexpected state and must not be reused.
+    /// Whether the connection is in a state that the next command does not expect.
     is_spent: bool,
 }
 
 impl Link {
-    /// Connects, authenticates, and replays `settings`, the commands that changed the state of earlier
-    /// connections.
+    /// Connects, logs in, and repeats the commands that have changed earlier connections.
     pub(in crate::cli) async fn open(
         reach: &impl Reach,
         node: &Node,
@@ -91,10 +88,9 @@ impl Link {
                 Err(Error::Denied { node, why: why.to_string() })
             }
             Ok(Err(why)) => Err(Error::Unreachable { node, why: why.to_string() }),
-            Err(_) => Err(Error::Unreachable {
-                node,
-                why: format!("no reply within {} s", ANSWER_WITHIN.as_secs()),
-            }),
+            Err(_) => {
+                Err(Error::Unreachable { node, why: format!("no answer in {} s", ANSWER_WITHIN.as_secs()) })
+            }
         }
     }
 
@@ -116,11 +112,10 @@ impl Link {
         {
             return Ok(Err(Error::Login { node, user: user.clone(), why }));
         }
-        // Ask the node to keep the connection open when its role changes. Errors are ignored, because we can
-        // always reconnect.
+        // The node then keeps the connection when its role changes. If it refuses, the connection is made anew.
         link.ask(&["CLIENT", "CAPA", "redirect"]).await?;
         for setting in settings {
-            // A rejected READONLY is harmless: the replica just redirects.
+            // Without READONLY a replica redirects, which is no wrong answer.
             if let Reply::Error(why) = link.call(setting).await?
                 && word(setting, 0) != "readonly"
             {
@@ -130,12 +125,12 @@ impl Link {
         Ok(Ok(link))
     }
 
-    /// Sends a command given as strings, and waits for the reply.
+    /// Sends a command of texts, and waits for its reply.
     pub(in crate::cli) async fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
         self.call(&words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>()).await
     }
 
-    /// Pipelines several commands, and waits for all replies.
+    /// Sends several commands at once, and waits for all replies.
     pub(in crate::cli) async fn ask_all(&mut self, commands: &[Vec<Vec<u8>>]) -> io::Result<Vec<Reply>> {
         self.send(&commands.iter().flat_map(|words| encode(words)).collect::<Vec<_>>()).await?;
         let mut replies = Vec::with_capacity(commands.len());
@@ -150,14 +145,13 @@ impl Link {
         self.receive().await
     }
 
-    /// Sends a request and returns the reply. If a command in a transaction is rejected, the transaction is
-    /// discarded and that error is returned.
+    /// The reply to a request. A transaction of which a command is refused does not run, and has that error for its reply.
     pub(super) async fn run(&mut self, request: Request<'_>) -> io::Result<Reply> {
         let commands = match request {
             Request::One(words) => return self.call(words).await,
             Request::Transaction(commands) => commands,
         };
-        // Stop if MULTI fails, or the commands would run outside a transaction.
+        // Without MULTI the commands would run one by one.
         if let refused @ Reply::Error(_) = self.ask(&["MULTI"]).await? {
             return Ok(refused);
         }
@@ -177,7 +171,7 @@ impl Link {
         self.stream.flush().await
     }
 
-    /// Receives the next reply or push message. This method is cancel safe.
+    /// The next reply or message. Nothing is lost if the future is dropped.
     pub(super) async fn receive(&mut self) -> io::Result<Reply> {
         loop {
             if let Some(length) = self.scanner.scan(&self.input)? {
@@ -194,7 +188,7 @@ impl Link {
         }
     }
 
-    /// Whether the connection appears usable, as far as can be determined without sending a request.
+    /// Whether the connection can take a request, as far as is known without one.
     pub(super) fn is_usable(&mut self) -> bool {
         !self.is_spent && self.receive().now_or_never().is_none()
     }

@@ -1,4 +1,4 @@
-//! Decides which nodes a command must be sent to so that its reply covers the whole cluster.
+//! Which nodes a command is sent to, so that its reply is true of the whole cluster.
 
 use super::reply::number;
 
@@ -8,30 +8,29 @@ pub(super) type Words = [Vec<u8>];
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// On the master that owns the keys, or on any node if there are no keys.
+    /// At the master of its keys. Without keys at any node.
     Keys,
-    /// Like `Keys`, but split by key if the keys span several slots.
+    /// As `Keys`; with keys of several slots, key by key.
     Split(Split),
-    /// A script or function with keys. Errors may come from the script itself, so they do not trigger a
-    /// retry.
+    /// A script or function with keys. Its errors may be its own, and are no reason to run it again.
     Script,
-    /// A script or function without keys. It only sees the shard that runs it.
+    /// One without keys, which sees only the shard that runs it.
     KeylessScript,
-    /// On the master that owns the slot.
+    /// At the master of a slot.
     Slot(u16),
-    /// On every master.
+    /// At each master.
     Masters(Join),
-    /// On every node, because the effect is not replicated.
+    /// At each node, as its effect is not replicated.
     Nodes(Join),
-    /// On each master in turn.
+    /// At one master after the other.
     Scan,
-    /// On the master of a single-shard cluster. Requires `--node` if there are several shards.
+    /// At the master of the only shard. Several shards need `--node`.
     OneShard,
-    /// Requires `--node`.
+    /// Only with `--node`.
     OneNode,
-    /// Changes connection state, so it is replayed on each new connection.
+    /// It changes the connection, and is repeated on each new one.
     Setting,
-    /// Streams messages until the connection is closed.
+    /// Messages follow it for as long as the connection lasts.
     Listen(Listen),
     Multi,
     Exec,
@@ -39,62 +38,62 @@ pub(super) enum Scope {
     Watch,
     Unwatch,
     Reset,
-    /// Rejected, because replies could no longer be matched to requests.
+    /// It would break the order of requests and replies.
     Unsupported,
 }
 
-/// How a multi-key command is split.
+/// How a command is taken apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Split {
-    /// Takes keys and returns one value per key.
+    /// Keys, with a value for each in the reply.
     Values,
-    /// Takes keys and returns a count.
+    /// Keys, with their number as the reply.
     Count,
-    /// Takes alternating keys and values.
+    /// Keys and values in turn.
     Pairs,
 }
 
-/// How replies from several nodes are combined.
+/// How the replies of several nodes are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Join {
-    /// Show each reply under its node's name.
+    /// Each below the name of its node.
     Each,
-    /// Show one reply if all are identical, otherwise behave like `Each`.
+    /// Once if all are the same, otherwise as `Each`.
     Same,
-    /// Like `Same`, but repeat the command if slots were migrated in the meantime.
+    /// As `Same`. The command is repeated if slots have moved meanwhile.
     Flush,
-    /// Use the first successful reply.
+    /// The first that is no error.
     Any,
     Sum,
     Least,
-    /// Concatenate all lists.
+    /// The items of all lists.
     Concat,
-    /// Pick a random non-nil reply.
+    /// One of those that are no nil.
     Random,
 }
 
-/// Which nodes send the messages for a subscription or `MONITOR`.
+/// Who sends the messages that a command asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Listen {
-    /// Any single node or, for a shard channel, the node that owns it.
+    /// Any node, or that of a shard channel.
     One,
-    /// Each master sends its own keyspace notifications. Other messages arrive from every master.
+    /// Each master sends its own keyspace notifications, and all send the other messages.
     Keyspace,
-    /// Each master reports its own commands.
+    /// Each master sends its own.
     Monitor,
 }
 
-/// Channel prefixes for keyspace notifications.
+/// How the channels of keyspace notifications begin.
 pub(super) const NOTIFICATIONS: [&[u8]; 2] = [b"__keyspace@", b"__keyevent@"];
 
-/// Returns the argument at `index` in lowercase, or an empty string if there is none.
+/// A word of a command in lower case; empty if there is none.
 pub(super) fn word(words: &Words, index: usize) -> String {
     const LONGEST: usize = 64;
     let word = words.get(index).map_or(&[][..], |word| word.get(..LONGEST).unwrap_or(word));
     String::from_utf8_lossy(word).to_ascii_lowercase()
 }
 
-/// Determines where a command runs.
+/// Where a command runs.
 pub(super) fn scope(words: &Words) -> Scope {
     use Join::{Any, Concat, Each, Flush, Least, Random, Same, Sum};
     let arguments = words.get(1..).unwrap_or_default();
@@ -166,7 +165,7 @@ pub(super) fn scope(words: &Words) -> Scope {
     }
 }
 
-/// Whether a channel or pattern can receive keyspace notifications.
+/// Whether keyspace notifications may come on a channel, or on those that a pattern matches.
 fn may_notify(channel: &[u8], is_pattern: bool) -> bool {
     let special = channel.iter().position(|byte| is_pattern && b"*?[\\".contains(byte));
     let fixed = special.and_then(|end| channel.get(..end));
@@ -175,14 +174,14 @@ fn may_notify(channel: &[u8], is_pattern: bool) -> bool {
         .any(|start| channel.starts_with(start) || fixed.is_some_and(|fixed| start.starts_with(fixed)))
 }
 
-/// Whether a script's source mentions a command that operates on the whole keyspace.
+/// Whether the text of a script names a command on all keys.
 pub(super) fn names_all_keys(script: &[u8]) -> bool {
     const COMMANDS: [&str; 7] = ["keys", "scan", "dbsize", "randomkey", "flushdb", "flushall", "swapdb"];
     let mut strings = script.split(|byte| b"'\"".contains(byte));
     strings.any(|text| COMMANDS.iter().any(|name| text.eq_ignore_ascii_case(name.as_bytes())))
 }
 
-/// Whether the command returns multi-line text, which is shown without quotes.
+/// Whether the reply is a text of many lines, which is shown without quotes.
 pub(super) fn is_report(words: &Words) -> bool {
     matches!(
         (word(words, 0).as_str(), word(words, 1).as_str()),

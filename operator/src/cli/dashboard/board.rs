@@ -1,5 +1,4 @@
-//! The dashboard's view of all clusters (the "board"), and the subset that is sent to the browser. Only a few
-//! spec fields are sent, because others can contain passwords.
+//! What is known of the clusters, and which part of it a page gets. Of the spec it gets a few fields only: others can hold passwords.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,25 +9,25 @@ use crate::cli::reach::Node;
 use crate::crd::{Backup, KvCluster, KvClusterStatus};
 use crate::wish;
 
-/// The current state of all clusters.
+/// All clusters.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::cli) struct Board {
-    /// Clusters keyed by a URL-safe ID, or `None` until the first listing completes.
+    /// By an id that needs no escape in a URL; `None` until they were first listed.
     pub clusters: Option<BTreeMap<String, Arc<Seen>>>,
-    /// Why the board may be stale.
+    /// Why all of this may be out of date.
     pub problem: Option<String>,
 }
 
-/// The observed state of one cluster.
+/// One cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli) struct Seen {
-    /// The cluster's namespace or directory.
+    /// Its namespace, or its folder.
     pub place: String,
-    /// The KvCluster, without the status information that the caveats invalidate.
+    /// Its status lacks what the caveats have refuted.
     pub cluster: KvCluster,
-    /// Reasons why the status may be stale.
+    /// Why the status may not be the present one.
     pub caveats: Vec<String>,
-    /// Information that the user has no permission to see.
+    /// What the user's rights hide.
     pub hidden: Vec<String>,
     pub processes: Vec<Process>,
 }
@@ -38,7 +37,7 @@ pub(in crate::cli) struct Seen {
 pub(in crate::cli) struct Process {
     pub node: Node,
     pub is_proxy: bool,
-    /// Placement details, in the format of `status -o json`.
+    /// Where it runs, as `status -o json` has it.
     pub details: Value,
 }
 
@@ -61,8 +60,7 @@ impl Seen {
         self.cluster.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// Returns a version that uniquely identifies the spec, even if the cluster is recreated under the same
-    /// name.
+    /// Differs between any two specs that a cluster of this name has had.
     pub(super) fn version(&self) -> String {
         let meta = &self.cluster.metadata;
         format!("{}/{}", meta.uid.as_deref().unwrap_or_default(), meta.generation.unwrap_or_default())
@@ -86,7 +84,7 @@ impl Seen {
         })
     }
 
-    /// Returns all data that the cluster's views display.
+    /// All that the views of the cluster show.
     pub(super) fn detail(&self, id: &str) -> Value {
         let (spec, none) = (&self.cluster.spec, KvClusterStatus::default());
         let status = self.cluster.status.as_ref().unwrap_or(&none);
@@ -109,7 +107,7 @@ impl Seen {
 pub(super) mod tests {
     use super::*;
 
-    /// A cluster with `shards` shards, each with a master and a replica. Load increases with the shard index.
+    /// A cluster of so many shards, each with a master and a replica. Later shards are busier.
     pub(in crate::cli::dashboard) fn seen(shards: u16) -> Seen {
         let shard = |index: u16| {
             let node = |ordinal, role| json!({ "name": format!("a-{index}-{ordinal}"), "role": role, "state": "Ready" });

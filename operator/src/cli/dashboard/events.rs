@@ -1,6 +1,6 @@
-//! Server-sent events for one open page. A cluster is only polled while a page displays it.
+//! The server-sent events of one open page. Nothing is asked of a cluster that no page shows.
 //!
-//! Each event is a JSON object with a `topic`. See `operator/dashboard/types.d.ts` for their types.
+//! Each event is JSON with a `topic`. `operator/dashboard/types.d.ts` describes them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,33 +17,32 @@ use super::questions::Topic;
 use super::{App, Backend, Seen, nodes};
 use crate::cli::backup::{Archive, listed};
 
-/// Maximum number of events queued for a slow page. When the queue is full, producers wait and skip stale
-/// updates.
+/// How many events may wait for a slow page. Then their sources wait, and skip what is old.
 const WAITING: usize = 16;
 
-/// Interval between heartbeat events, which tell the page that the dashboard is still running.
+/// By these events a page knows that the dashboard still runs.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
-/// Minimum interval between board updates.
+/// The shortest time between two states of the board.
 const CALM: Duration = Duration::from_millis(100);
 
-/// Interval between checks of the user's permissions.
+/// How often the user's rights are looked up.
 const RIGHTS_PERIOD: Duration = Duration::from_mins(1);
 
-/// Interval at which `kv-backup` is polled.
+/// How often `kv-backup` is asked.
 const BACKUPS_PERIOD: Duration = Duration::from_secs(2);
 
-/// The data that a page subscribes to.
+/// What a page shows.
 pub(super) struct Subscription {
     cluster: Option<String>,
     topics: Vec<Topic>,
     has_backups: bool,
-    /// If set, only this shard's nodes are polled.
+    /// The only shard whose nodes are asked.
     shard: Option<u16>,
 }
 
 impl Subscription {
-    /// Builds a subscription from query parameters. `topics` is a comma-separated list.
+    /// From the parameters of a request. `topics` are separated by commas.
     pub fn of(cluster: Option<&str>, topics: Option<&str>, shard: Option<&str>) -> Self {
         let has = |name: &str| topics.unwrap_or_default().split(',').any(|topic| topic == name);
         Self {
@@ -62,12 +61,12 @@ pub(super) struct Events(mpsc::Sender<Bytes>);
 impl Events {
     pub async fn send(&self, topic: &str, fields: Value) {
         let event = joined(json!({ "topic": topic }), fields);
-        // Sending only fails if the page was closed, in which case its tasks are about to stop.
+        // If the page is closed, its tasks are about to end.
         _ = self.0.send(format!("data: {event}\n\n").into()).await;
     }
 }
 
-/// Merges the fields of two JSON objects.
+/// An object with the fields of both.
 pub(super) fn joined(mut object: Value, more: Value) -> Value {
     if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
         fields.extend(more);
@@ -75,7 +74,7 @@ pub(super) fn joined(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// Starts the event stream for a page. Dropping the receiver stops all work for that page.
+/// The events for a page. All work for it ends when they are dropped.
 pub(super) fn start<B: Backend>(app: Rc<App<B>>, wanted: Subscription) -> mpsc::Receiver<Bytes> {
     let (sender, receiver) = mpsc::channel(WAITING);
     spawn_local(async move {
@@ -97,7 +96,7 @@ async fn heartbeats<B: Backend>(app: &App<B>, events: &Events) {
     }
 }
 
-/// Sends the displayed cluster and the cluster list whenever they change.
+/// Sends the shown cluster and the list of all, whenever they change.
 async fn boards<B>(app: &App<B>, id: Option<&str>, events: &Events) {
     let (mut board, mut list, mut shown) = (app.board.clone(), Value::Null, None::<Arc<Seen>>);
     loop {
@@ -137,7 +136,7 @@ async fn of_cluster<B: Backend>(app: &Rc<App<B>>, wanted: &Subscription, events:
     tokio::join!(topics, rights, archive);
 }
 
-/// Waits until the cluster appears on the board.
+/// Waits until the board has this cluster.
 pub(super) async fn present<B>(app: &App<B>, id: &str) -> Option<Arc<Seen>> {
     let mut board = app.board.clone();
     board.wait_for(|board| board.get(id).is_some()).await.ok()?.get(id)

@@ -1,5 +1,4 @@
-//! The dashboard's HTTP server. Serves the static assets, the event stream, and the preview and apply
-//! endpoints.
+//! The HTTP server: the page's files, its stream of events, and its two requests for a change.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -24,19 +23,19 @@ use super::events::{self, Subscription};
 use super::{App, Backend, change, files, guard};
 use crate::cli::Failure;
 
-/// Maximum number of concurrent connections. Further connections wait to be accepted.
+/// Further connections wait.
 const MOST_CONNECTIONS: usize = 256;
 
-/// Maximum size of a request body.
+/// The largest body of a request.
 const MOST_BYTES: usize = 4096;
 
-/// Timeout for reading a request's headers, and separately for its body.
+/// The time limit for the head of a request, and again for its body.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// Delay after a failed `accept`.
+/// The pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Headers sent with every response. Trusted Types prevents the browser from interpreting strings as markup.
+/// The headers of every response. With Trusted Types the browser refuses to take any text for markup.
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -49,11 +48,11 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
-const NO_TOKEN: &str = "the token is missing or out of date: open the URL printed by the dashboard";
+const NO_TOKEN: &str = "the token is missing or old: open the URL that the dashboard has printed";
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Serves requests forever.
+/// Answers requests for ever.
 pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
     let mut connections = JoinSet::new();
     loop {
@@ -65,7 +64,7 @@ pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
             sleep(PAUSE).await;
             continue;
         };
-        // A failure only delays events slightly.
+        // Without it events only come a little later.
         _ = stream.set_nodelay(true);
         let app = Rc::clone(&app);
         let service = service_fn(move |request| respond(Rc::clone(&app), request));
@@ -116,7 +115,7 @@ async fn route<B: Backend>(app: Rc<App<B>>, request: Request<Incoming>) -> Respo
         }
         "api/preview" if is_post => outcome(async { change::preview(&app, read(body).await?).await }.await),
         "api/apply" if is_post => outcome(async { change::apply(&app, read(body).await?).await }.await),
-        _ => refusal(StatusCode::NOT_FOUND, "path not found"),
+        _ => refusal(StatusCode::NOT_FOUND, "there is nothing at this path"),
     }
 }
 

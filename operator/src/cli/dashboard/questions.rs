@@ -1,5 +1,4 @@
-//! The queries that the dashboard sends to nodes and proxies, and the parts of the replies that reach the
-//! page. The page receives key names but never values.
+//! What a page asks nodes and proxies, and which part of their replies it gets: names of keys, and never a value.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,19 +13,19 @@ use crate::cli::Failure;
 use crate::cli::client::{Link, Reply};
 use crate::cli::reach::Node;
 
-/// Client name of the dashboard's connections.
+/// The name of the dashboard's connections.
 pub(super) const NAME: &str = "kv-dashboard";
 
-/// Maximum number of table rows per node.
+/// The most rows that one node adds to a table.
 const MOST_ROWS: usize = 50;
 
-/// Maximum displayed length of a name, in bytes.
+/// The most bytes of a name that are shown.
 const MOST_BYTES: usize = 200;
 
-/// Maximum number of keys listed for a slow command or a busy slot.
+/// How many keys are named for a slow command, or for a busy slot.
 const NAMED_KEYS: usize = 3;
 
-/// `INFO` fields that the page shows, in addition to the `INFO tiering` section.
+/// The fields of `INFO` that the page shows, beside those of `INFO tiering`.
 const FIELDS: [&str; 8] = [
     "used_memory",
     "maxmemory",
@@ -41,7 +40,7 @@ const FIELDS: [&str; 8] = [
 /// The commands whose second word is a subcommand.
 const CONTAINERS: &str = "acl client cluster command commandlog config debug function kv latency memory object pubsub script slowlog xgroup xinfo";
 
-/// A kind of data that a view needs from the nodes.
+/// What a view needs of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
     Load,
@@ -49,17 +48,17 @@ pub(super) enum Topic {
     Clients,
     Slots,
     BusySlots,
-    /// The largest keys in a sample from each master.
+    /// The largest among the first keys of each master.
     SomeKeys,
     AllKeys,
     Proxies,
 }
 
-/// Per-connection state that is kept between polls.
+/// What is kept from one question to the next, on one connection.
 #[derive(Default)]
 pub(super) struct Progress {
     pub scan: Scan,
-    /// The displayed slow log entries, keyed by ID.
+    /// The shown entries of the slow log, by their id.
     slow: BTreeMap<i64, Value>,
 }
 
@@ -92,7 +91,7 @@ impl Topic {
         matches!(self, Self::Slots | Self::BusySlots | Self::SomeKeys | Self::AllKeys)
     }
 
-    /// The polling interval.
+    /// The pause between two questions.
     pub const fn period(self) -> Duration {
         Duration::from_millis(match self {
             Self::SomeKeys | Self::AllKeys => 250,
@@ -115,7 +114,7 @@ impl Topic {
     }
 }
 
-/// Sends a command and returns its reply. An error reply becomes an `Err`.
+/// The reply to a command. An error reply is a failure.
 pub(super) async fn ask(link: &mut Link, words: &[&str]) -> Result<Reply, Failure> {
     match link.ask(words).await? {
         Reply::Error(why) => Err(why.into()),
@@ -123,7 +122,7 @@ pub(super) async fn ask(link: &mut Link, words: &[&str]) -> Result<Reply, Failur
     }
 }
 
-/// Formats a name for display. Invalid UTF-8 and control characters are escaped as in redis-cli.
+/// A name as text. Bytes that are no text, and control characters, are escaped as redis-cli does.
 pub(super) fn shown(bytes: &[u8]) -> String {
     let escape =
         |text: &mut String, bytes: &[u8]| bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
@@ -140,7 +139,7 @@ pub(super) fn shown(bytes: &[u8]) -> String {
     text + if bytes.len() > MOST_BYTES { "…" } else { "" }
 }
 
-/// Extracts the field `name` from a string such as `calls=1,usec=2`.
+/// The value in a text such as `calls=1,usec=2`.
 pub(super) fn field<'a>(text: &'a str, separator: char, name: &str) -> Option<&'a str> {
     text.split(separator).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
@@ -149,7 +148,7 @@ fn number(text: &str, separator: char, name: &str) -> u64 {
     field(text, separator, name).and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-/// Iterates over the key-value pairs of a map reply.
+/// The pairs of a map.
 fn pairs(reply: &Reply) -> impl Iterator<Item = (&Reply, &Reply)> {
     reply.items().as_chunks::<2>().0.iter().map(|[name, value]| (name, value))
 }
@@ -172,7 +171,7 @@ async fn load(link: &mut Link) -> Result<Value, Failure> {
             fields.insert(name.to_owned(), value.into());
         }
     }
-    // If the user may not run this command, the latency chart is simply omitted.
+    // Without the right to this command, there is only no chart of latencies.
     let histograms = link.ask(&["LATENCY", "HISTOGRAM"]).await?;
     let steps = |of: &Reply| {
         pairs(get(of, "histogram_usec"))
@@ -213,14 +212,14 @@ fn slow_entry(entry: &Reply, keys: &Reply) -> Value {
     })
 }
 
-/// Groups connections by host, name, user and library, largest group first.
+/// The connections in groups of the same host, name, user and library, the largest groups first.
 fn clients(list: &str) -> Value {
     #[derive(Default)]
     struct Group<'a> {
         connections: u64,
         blocked: u64,
         bytes: u64,
-        /// Idle time in seconds and last command of the most recently used connection.
+        /// The idle seconds and the last command of the connection that was used last.
         last: Option<(u64, &'a str)>,
     }
     let mut groups = BTreeMap::<[&str; 4], Group<'_>>::new();
@@ -246,8 +245,7 @@ fn clients(list: &str) -> Value {
     json!({ "groups": groups.iter().take(MOST_ROWS).map(row).collect::<Value>(), "connections": list.lines().count() })
 }
 
-/// Returns each slot's number, key count, size in bytes and commands per minute. Nodes from older releases do
-/// not report the size.
+/// For each slot its number, keys, bytes and commands per minute. Nodes of earlier releases do not tell the bytes.
 async fn slots(link: &mut Link) -> Result<Value, Failure> {
     let stats = match link.ask(&["CLUSTER", "SLOT-STATS", "ORDERBY", "memory-bytes"]).await? {
         Reply::Error(_) => ask(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "key-count"]).await?,
@@ -280,10 +278,10 @@ async fn busy_slots(link: &mut Link) -> Result<Value, Failure> {
     Ok(json!({ "slots": rows }))
 }
 
-/// Returns a proxy's replica weights, keyed by node name, and its hot keys.
+/// The weights of the replicas by their names, and the hot keys.
 async fn proxy(link: &mut Link, seen: &Seen) -> Result<Value, Failure> {
     let info = ask(link, &["PROXY", "INFO"]).await?;
-    // Pods are identified by name or address, and local nodes by port.
+    // Pods differ by their names and addresses, and local nodes by their ports.
     let (mut by_host, mut by_port) = (BTreeMap::<&str, &Node>::new(), BTreeMap::<u16, &Node>::new());
     for node in seen.processes.iter().map(|process| &process.node) {
         by_host.extend(node.ips.iter().chain([&node.name]).map(|host| (host.as_str(), node)));

@@ -23,16 +23,16 @@ use crate::provider::SecretValues;
 use crate::provider::kubernetes::{explain, names};
 use crate::tls::issued_secret;
 
-/// Label selector for operator pods.
+/// Selects the pods of operators.
 const OPERATORS: &str = "app.kubernetes.io/name=kv-operator";
 
-/// Name of the operator's container.
+/// The container of an operator.
 const OPERATOR: &str = "operator";
 
-/// Timeout for API server requests.
+/// How long the API server may take for an answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// API path and resource name for each kind of object that belongs to a cluster.
+/// The kinds of objects that belong to a cluster, each behind the path of its API.
 const KINDS: [(&str, &str); 8] = [
     ("api/v1", "pods"),
     ("api/v1", "services"),
@@ -44,16 +44,16 @@ const KINDS: [(&str, &str); 8] = [
     ("apis/networking.k8s.io/v1", "networkpolicies"),
 ];
 
-/// A handle to a KvCluster on the API server.
+/// A KvCluster of the API server.
 pub(super) struct InNamespace {
     pub client: Client,
     pub namespace: String,
     pub name: String,
 }
 
-/// Awaits an API server request with a timeout.
+/// The answer of the API server, or why there is none.
 pub(super) async fn answer<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, Failure> {
-    let late = |_| format!("the API server did not respond within {} s", ANSWER_WITHIN.as_secs());
+    let late = |_| format!("the API server has not answered in {} s", ANSWER_WITHIN.as_secs());
     timeout(ANSWER_WITHIN, request).await.map_err(late)?.map_err(super::failure)
 }
 
@@ -62,7 +62,7 @@ impl InNamespace {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// Lists the pods whose `label` is set to the cluster name, sorted by name.
+    /// The pods whose `label` has the name of the cluster, in order of their names.
     pub(super) async fn pods(&self, label: &str) -> Result<Vec<Pod>, Failure> {
         let selected = ListParams::default().labels(&format!("{label}={}", self.name));
         let mut pods = answer(self.pods_in(&self.namespace).list(&selected)).await?.items;
@@ -70,8 +70,7 @@ impl InNamespace {
         Ok(pods)
     }
 
-    /// Lists the pods of the operator named in the KvCluster's annotation, or of all operators if there is
-    /// none.
+    /// The pods of the operator that the KvCluster names, or of all operators.
     async fn operators(&self) -> Result<Vec<Pod>, Failure> {
         let manifest = self.manifest().await.unwrap_or_default();
         let lease =
@@ -84,7 +83,7 @@ impl InNamespace {
         if pods.is_empty() { Err(format!("no pod has the label {OPERATORS}").into()) } else { Ok(pods) }
     }
 
-    /// Fetches `path` as untyped JSON, which preserves fields unknown to this release.
+    /// An answer as JSON, with all fields that this release does not know.
     async fn get(&self, path: &str) -> Result<Value, Failure> {
         let request = http::Request::get(path).body(Vec::new())?;
         answer(self.client.request(request)).await
@@ -108,7 +107,7 @@ impl InNamespace {
         Ok(objects.into())
     }
 
-    /// Lists the events for the KvCluster and its objects, including deleted objects, oldest first.
+    /// The events of the KvCluster and its objects, also of those that are gone, the oldest first.
     async fn events(&self) -> Result<Value, Failure> {
         let text = |event: &Value, path: &str| event.pointer(path).and_then(Value::as_str).map(str::to_owned);
         let events = self.list("api/v1", "events", "").await?;
@@ -131,7 +130,7 @@ impl InNamespace {
     }
 }
 
-/// Whether the object with this kind and name is the cluster or belongs to it.
+/// Whether an object of this kind and name is the cluster, or one of its parts.
 fn is_part(cluster: &str, kind: &str, name: &str) -> bool {
     let (proxy, backup) = (names::proxy(cluster), names::backup(cluster));
     match kind {
@@ -148,7 +147,7 @@ fn is_part(cluster: &str, kind: &str, name: &str) -> bool {
     }
 }
 
-/// Whether the error means that the user is not allowed to port-forward.
+/// Whether the user lacks the right to forward a port.
 fn is_forbidden(error: &kube::Error) -> bool {
     match error {
         kube::Error::Api(status) => status.code == 403,
@@ -192,7 +191,7 @@ impl Reach for InNamespace {
             Some(evidence.caveats(&cluster).into_iter().map(|caveat| caveat.message).collect::<Vec<_>>())
         };
         let found = timeout(ANSWER_WITHIN, found).await.ok().flatten();
-        found.unwrap_or_else(|| vec!["cannot determine whether the status is up to date".to_owned()])
+        found.unwrap_or_else(|| vec!["it is not known whether the status is the present one".to_owned()])
     }
 
     async fn manifest(&self) -> Result<Value, Failure> {
@@ -247,7 +246,7 @@ impl Reach for InNamespace {
                 return io::Error::other(explain(&error));
             }
             let text =
-                format!("you need permission to get and create pods/portforward in {}", self.namespace);
+                format!("you need the rights to get and create pods/portforward in {}", self.namespace);
             io::Error::new(io::ErrorKind::PermissionDenied, text)
         })?;
         Ok(Box::new(forwarded.take_stream(node.port).ok_or(io::ErrorKind::NotConnected)?))
@@ -260,7 +259,7 @@ impl Reach for InNamespace {
             self.pods(names::BACKUP_OF)
         )?;
         if nodes.is_empty() && proxies.is_empty() {
-            // Report an error if the cluster name is misspelled.
+            // A name that is misspelt is an error.
             self.manifest().await?;
         }
         Ok(nodes
@@ -278,7 +277,7 @@ impl Reach for InNamespace {
     async fn read(&self, log: &Log, window: Window) -> Result<Lines, Failure> {
         let (namespace, container) = log.container.clone().unwrap_or_default();
         let after = window.after.map(|mark| mark.time);
-        // The API only accepts whole seconds.
+        // The API takes whole seconds.
         let since =
             after.or(window.since).map(|since| Timestamp::from_second(since.as_second())).transpose()?;
         let asked = LogParams {
@@ -297,7 +296,7 @@ impl Reach for InNamespace {
             io::Result::Ok((length > 0).then(|| (String::from_utf8_lossy(&line).into_owned(), bytes)))
         });
         let timed = lines.and_then(|line| {
-            // The kubelet writes its own errors to the log stream, without a timestamp.
+            // The kubelet writes its own errors into the log, without a time.
             let timed = line.split_once(' ').and_then(|(time, text)| Some((time.parse().ok()?, text)));
             let timed = timed.map(|(time, text)| Line {
                 mark: Mark { time, offset: 0 },
@@ -313,8 +312,7 @@ impl Reach for InNamespace {
     }
 }
 
-/// Parses a JSON log line. A line with a cluster name but no namespace, as written by older releases, may
-/// belong to another tenant.
+/// Reads a line of JSON. One that names a cluster and no namespace, as those of earlier releases do, may be about another tenant.
 fn operator_line(namespace: &str, cluster: &str, line: &str) -> (Subject, String) {
     let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(line) else {
         return (Subject::Operator, line.to_owned());

@@ -1,4 +1,4 @@
-//! Tests of the controller's restrictions and defaults for a cluster's Services.
+//! What the controller allows and adds for the Services of a cluster.
 
 use super::*;
 

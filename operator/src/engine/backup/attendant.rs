@@ -1,5 +1,4 @@
-//! The background task ("attendant") that talks to `kv-backup`. Every second it sends the desired work
-//! ("orders") and passes the resulting report to the provider and the engine.
+//! The task that talks to `kv-backup`: it sends the orders each second, and hands the report to the provider and the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,53 +17,51 @@ use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
 use crate::provider::Provider;
 
-/// Polling interval.
+/// The time between two exchanges.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Minimum and maximum polling interval during a restore, when clients are waiting. Most results arrive right
-/// after a new order.
+/// The least and the most of it during a restore, for which clients wait. Most answers to a new order come at once.
 const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
-/// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
-/// and the image pull.
+/// For how long the program may be silent before that is a fault: its pod needs a machine and an image.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The address and password that a client was created with.
+/// The address and the password that a client is for.
 type Place = ((String, u16), String);
 
-/// The work that the engine requests from `kv-backup`.
+/// What the engine wants of `kv-backup`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Wish {
     pub backup: Option<Backup>,
-    /// ID and order of the restore in progress.
+    /// The id of the restore that is under way, and its order.
     pub restore: Option<(String, RestoreOrder)>,
     pub control_password: String,
 }
 
-/// The latest result from `kv-backup` for the current request.
+/// What was heard of `kv-backup` since the wish last changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Heard {
-    /// `kv-backup` has not replied yet, or is restarting.
+    /// Nothing yet, or it is restarting.
     #[default]
     Nothing,
-    /// The report, without frequently changing values.
+    /// Its report, without what changes all the time.
     Report(Box<Report>),
-    /// Why `kv-backup` is unavailable.
+    /// Why it does not work.
     Fault(String),
 }
 
-/// Handle to the task. Dropping it aborts the task.
+/// The task. It ends when this is dropped.
 pub(super) struct Attendant {
     wish: watch::Sender<Wish>,
-    /// The latest result and the request that it belongs to.
+    /// The last news, and the wish that it is about.
     heard: watch::Receiver<Option<(Wish, Heard)>>,
-    /// The time up to which all writes are archived, according to the last report.
+    /// Until when the store has all writes, by the last report.
     archived: watch::Receiver<Option<Instant>>,
     task: AbortHandle,
 }
 
 impl Attendant {
-    /// Starts the task, which notifies `wake` whenever the result changes.
+    /// Starts the task. It notifies `wake` when there is news.
     pub fn start<P: Provider + 'static>(
         provider: Arc<P>,
         wish: Wish,
@@ -78,12 +75,12 @@ impl Attendant {
         Self { wish, heard, archived, task }
     }
 
-    /// The time up to which all writes are archived, or `None` if the stream is not being archived.
+    /// Until when the store has all writes; `None` unless the stream is archived.
     pub fn archived(&self) -> Option<Instant> {
         *self.archived.borrow()
     }
 
-    /// Sets the task's request and returns the latest result for it.
+    /// Has the task pursue this wish, and returns what was heard about it.
     pub fn pursue(&self, wish: &Wish) -> Heard {
         self.wish.send_if_modified(|known| std::mem::replace(known, wish.clone()) != *wish);
         let heard = self.heard.borrow();
@@ -97,7 +94,7 @@ impl Drop for Attendant {
     }
 }
 
-/// Creates a client for the `kv-backup` at this IP address and port.
+/// A client of the `kv-backup` at this IP address and port.
 pub(crate) fn client((ip, port): (String, u16), control_password: String, dialer: Dialer) -> NodeClient {
     let address = NodeAddress { ip, port, ..NodeAddress::default() };
     NodeClient::new(ClusterUid::default(), super::PROGRAM.to_owned(), address, vec![control_password])
@@ -127,7 +124,7 @@ async fn attend<P: Provider + 'static>(
                 let orders = orders(&wish, &last, provider.requested_backups());
                 client.order_backups(Some(&orders)).await.map_err(|error| error.to_string())
             }
-            None => Err(format!("{} is not running", super::PROGRAM)),
+            None => Err(format!("{} does not run", super::PROGRAM)),
         };
         let now = match answer {
             Ok(report) => {
@@ -137,7 +134,7 @@ async fn attend<P: Provider + 'static>(
             }
             Err(why) => {
                 provider.note_backups(Err(seen.problem.as_ref().unwrap_or(&why).as_str()));
-                // The next process may use a different store.
+                // The next process may have another store.
                 last = Report::default();
                 seen.problem
                     .or((answered.elapsed() >= PATIENCE).then_some(why))
@@ -162,8 +159,8 @@ async fn attend<P: Provider + 'static>(
     }
 }
 
-/// Builds the orders for a request. Schedules continue from the `last` report, so missed runs result in a
-/// single catch-up run. Backups are ordered by creation rather than by timestamp, in case a clock was wrong.
+/// The orders for a wish. The schedules go on from the `last` report, so a time that was missed is made up for once. Backups count in
+/// the order in which they were made: one may have the time of a wrong clock.
 pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
     if let Some(backup) = &wish.backup {
@@ -176,9 +173,8 @@ pub(super) fn orders(wish: &Wish, last: &Report, requested: Vec<String>) -> Orde
     orders
 }
 
-/// Drops the last drill result if drills are disabled, because nothing would ever replace it. Attaches the
-/// provider's `problem` to a restore that has not read its data yet, to explain why an earlier process
-/// exited.
+/// Leaves out a drill that the spec no longer has, since none would replace it. Adds the provider's `problem` to a restore that has
+/// not got its data yet: it tells why an earlier process has ended.
 fn in_context(mut report: Report, wish: &Wish, problem: Option<String>) -> Report {
     report.drill.take_if(|_| wish.backup.as_ref().is_none_or(|backup| backup.drill.is_none()));
     if let Some((restore, message)) =
@@ -189,7 +185,7 @@ fn in_context(mut report: Report, wish: &Wish, problem: Option<String>) -> Repor
     report
 }
 
-/// Reduces a report to what the conditions show. The result is stable while the cluster is idle.
+/// The part of a report that the conditions show. It stays the same while the cluster is quiet.
 pub(super) fn gist(report: &Report) -> Report {
     let coarse =
         |progress: &mut Progress| *progress = Progress { done_bytes: percent(*progress), total_bytes: 100 };

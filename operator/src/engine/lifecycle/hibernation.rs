@@ -1,8 +1,8 @@
-//! Decides when the nodes of a hibernating cluster may stop. Performs no I/O.
+//! When the nodes of a cluster that hibernates may stop. Pure.
 //!
-//! First, steps in progress are allowed to finish. Then the masters pause writes until every node has
-//! persisted the same offset. As a result, no acknowledged write is lost, and each replica can later resume
-//! from its own files. A new engine starts over, unless the provider has already stopped the nodes.
+//! First the steps that are under way end. Then the masters hold writes until every node has the same offset on its disk. So no
+//! acknowledged write is lost, and each replica later goes on from its own files. A new engine begins anew, unless the provider has
+//! stopped the nodes already.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,46 +13,45 @@ use kv_core::plan::{NodeObserved, Observed, Plan, Presence, ShardObserved, Step}
 use kv_core::spec::ClusterSpec;
 use tokio::time::Instant;
 
-/// How long to wait for steps in progress, and then again for replicas. The timeout allows an unhealthy
-/// cluster to hibernate.
+/// For how long steps that are under way are waited for, and then replicas. A cluster that is not well can hibernate, too.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long to wait for the last writes to reach the backup store. They are on the volumes either way.
+/// For how long the last writes may take to reach the store of `spec.backup`. The volumes have them in any case.
 const ARCHIVING: Duration = Duration::from_secs(10);
 
 /// A node whose last report is older than this many milliseconds may have more data by now.
 const FRESH_MS: u64 = 2000;
 
-/// A node's reply to a request to persist all of its data.
+/// The answer of a node that was asked to put all its data on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Save {
-    /// Data is persisted up to this offset.
+    /// The data up to this offset is there.
     At(u64),
-    /// The data is not persisted yet, or the node did not reply.
+    /// It is not there yet, or the node did not answer.
     Pending,
-    /// The node's release does not support the request. It syncs its AOF at shutdown.
+    /// The node is of a release that cannot be asked. It syncs its append-only file when it stops.
     Unsupported,
-    /// Writing to disk failed with this error.
+    /// The disk refuses, with this error.
     Failed(String),
-    /// The node has been told that hibernation was cancelled.
+    /// The node has heard that the cluster does not hibernate.
     Cancelled,
 }
 
-/// Each node's last reply, keyed by run ID.
+/// The last answer of each node, by its run id.
 pub type Saves = BTreeMap<String, Save>;
 
-/// The progress of hibernation.
+/// How far a hibernation is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// Steps or slot migrations are still in progress.
+    /// Steps and moves of slots are under way.
     Settling,
-    /// Writes are paused. The string describes what is pending.
+    /// Writes are held. The text says what is waited for.
     Saving(String),
     /// Stopping would lose data, for this reason.
     Blocked(String),
     /// The nodes may stop.
     Stopping,
-    /// All nodes and proxies have stopped.
+    /// No node and no proxy is left.
     Stopped,
 }
 
@@ -63,28 +62,26 @@ enum Stage {
     Settling(Instant),
     Saving(Instant),
     Stopping,
-    /// Hibernation was cancelled after the nodes paused writes and saved their data. They have not been told
-    /// yet.
+    /// The nodes hold writes and have saved their data in vain, and are yet to hear that.
     Cancelled,
 }
 
-/// Hibernation state carried over between reconciliation passes.
+/// What the engine remembers of a hibernation.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Hibernation {
     stage: Stage,
     pub(super) saves: Saves,
-    /// The time up to which all writes are archived, or `None` if the stream is not being archived.
+    /// Until when the store of `spec.backup` has all writes; `None` unless the stream is archived.
     pub(super) archived: Option<Instant>,
-    /// When the nodes finished persisting their data.
+    /// Since when the nodes have had all data on their disks.
     saved_since: Option<Instant>,
-    /// Start of the current period with no hibernation in progress and no stopped workloads.
+    /// Since when no hibernation has been under way, and no workload stopped.
     awake_since: Option<Instant>,
 }
 
 impl Hibernation {
-    /// Called in each pass in which the cluster should not hibernate. Returns whether the nodes must be told
-    /// of a cancellation, after which the caller calls [`Hibernation::told`]. Nodes that were allowed to stop
-    /// are not told, because they may need their snapshots.
+    /// Takes in a pass in which the cluster is not to hibernate. Returns whether the nodes must be told that; the caller then calls
+    /// [`Hibernation::told`]. Nodes that were allowed to stop are not told: they may need their snapshots.
     pub(super) fn cancel(&mut self, has_stopped: bool) -> bool {
         let is_due = !has_stopped && matches!(self.stage, Stage::Saving(_) | Stage::Cancelled);
         self.stage = if is_due { Stage::Cancelled } else { Stage::Awake };
@@ -99,9 +96,8 @@ impl Hibernation {
         self.stage = Stage::Awake;
     }
 
-    /// Whether a node might still have a hibernation snapshot that will go stale, because it missed the
-    /// cancellation or an earlier engine requested the save. Returns false until the cluster has been awake
-    /// for a while, because a node that was allowed to stop may still be about to do so.
+    /// Whether a node may keep a snapshot that nothing renews: it has missed the cancellation, or an earlier engine has had it save.
+    /// This is false until the cluster has been awake for a while. A node that was allowed to stop may still be about to.
     pub(super) fn may_keep_snapshot(
         &mut self,
         spec: &ClusterSpec,
@@ -113,8 +109,7 @@ impl Hibernation {
         now - *self.awake_since.get_or_insert(now) >= PATIENCE && is_untold
     }
 
-    /// Advances hibernation by one pass. `has_stopped` is true if this or an earlier engine has told the
-    /// provider to stop the nodes.
+    /// Takes in a pass. `has_stopped` says whether the provider was told to stop the nodes, by this engine or an earlier one.
     pub(super) fn look(
         &mut self,
         spec: &ClusterSpec,
@@ -137,7 +132,7 @@ impl Hibernation {
             Stage::Stopping => return Progress::Stopping,
         };
         let check = Check { uid: &observed.uid, saves: &self.saves, has_aof: has_aof(spec) };
-        // A shard that replicates from a source can recover all of its data from there.
+        // The source still has all data of a shard that follows it.
         let follows = |index| plan.shards.iter().any(|shard| shard.index == index && shard.follows);
         let shards = observed.shards.iter().filter(|shard| !follows(shard.index));
         let waits = shards.filter_map(|shard| match now - since < PATIENCE {
@@ -153,16 +148,15 @@ impl Hibernation {
         wait.unwrap_or(Progress::Stopping)
     }
 
-    /// Called once the nodes have saved their data. Returns the progress to report while the last writes are
-    /// not archived yet.
+    /// Takes in that the nodes have saved their data. Returns what is waited for while the store lacks the last writes.
     fn wait_for_store(&mut self, now: Instant) -> Option<Progress> {
         let since = *self.saved_since.get_or_insert(now);
         let waits = self.archived.is_some_and(|archived| archived < since) && now - since < ARCHIVING;
-        waits.then(|| Progress::Saving("waiting for kv-backup to archive the last writes".to_owned()))
+        waits.then(|| Progress::Saving("waits for kv-backup to store the last writes".to_owned()))
     }
 }
 
-/// Whether the spec leaves the AOF enabled.
+/// Whether the spec leaves nodes their append-only file.
 fn has_aof(spec: &ClusterSpec) -> bool {
     !spec
         .config
@@ -170,7 +164,7 @@ fn has_aof(spec: &ClusterSpec) -> bool {
         .any(|(name, value)| name.eq_ignore_ascii_case("appendonly") && value.eq_ignore_ascii_case("no"))
 }
 
-/// Whether any shard step or slot migration is in progress.
+/// Whether a shard takes a step, or slots are on their way.
 pub(super) fn is_busy(plan: &Plan) -> bool {
     !plan.under_way.is_empty() || plan.shards.iter().any(|shard| acts(&shard.step))
 }
@@ -184,13 +178,13 @@ pub(super) fn acts(step: &Step) -> bool {
     }
 }
 
-/// Reports from responsive nodes that are not terminating.
+/// The reports of the nodes that answer, and are not about to end.
 pub(super) fn staying(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
     nodes.filter(|node| node.presence == Presence::Running).filter_map(|node| report(node, &observed.uid))
 }
 
-/// Reports from running, responsive nodes.
+/// The reports of the nodes that run and answer.
 pub(super) fn answering(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
     observed.shards.iter().flat_map(running).filter_map(|node| report(node, &observed.uid))
 }
@@ -206,37 +200,35 @@ fn report<'a>(node: &'a NodeObserved, uid: &ClusterUid) -> Option<&'a NodeReport
 struct Check<'a> {
     uid: &'a ClusterUid,
     saves: &'a Saves,
-    /// Whether the AOF is enabled.
+    /// Whether the spec gives nodes an append-only file.
     has_aof: bool,
 }
 
 impl Check<'_> {
-    /// Describes what is pending until every node of the shard has persisted all data.
+    /// What is waited for until every node of a shard has all data on its disk.
     fn all_nodes(&self, shard: &ShardObserved) -> Option<String> {
         let mut reports = running(shard).filter_map(|node| report(node, self.uid));
         let master = reports.find(|report| report.state == NodeState::Master);
         running(shard).find_map(|node| {
             let what = match report(node, self.uid) {
                 None => "answer",
-                Some(own) if own.state == NodeState::Master && !own.paused => "pause writes",
+                Some(own) if own.state == NodeState::Master && !own.paused => "hold writes",
                 Some(own) if master.is_some_and(|master| master.offset != own.offset) => "catch up",
                 Some(own) if !self.is_saved(own) => "save its data",
                 Some(_) => return None,
             };
-            Some(format!("waiting for {} to {what}", node.name))
+            Some(format!("waits for {} to {what}", node.name))
         })
     }
 
-    /// Describes what is pending until at least one node has persisted the shard's latest data. The other
-    /// nodes may need a full resync later.
+    /// What is waited for until the newest data of a shard is on one disk. The other nodes may then need a full copy.
     fn newest_data(&self, shard: &ShardObserved) -> Option<Progress> {
         let reports = running(shard).filter_map(|node| report(node, self.uid));
         let has_master = reports.clone().any(|report| report.state == NodeState::Master);
         let silent = running(shard).find(|node| report(node, self.uid).is_none());
         if let Some(NodeObserved { name, .. }) = silent.filter(|_| !self.has_aof && !has_master) {
             return Some(Progress::Blocked(format!(
-                "{name} does not answer, and may have the newest data in memory only; bring it back, or \
-                 stop it to discard that data"
+                "{name} does not answer, and may have the newest data in memory only; bring it back, or stop it to give them up"
             )));
         }
         let place = |report: &NodeReport| (report.write_epoch, report.offset);
@@ -250,7 +242,7 @@ impl Check<'_> {
             Some(Save::Unsupported) => Progress::Blocked(format!(
                 "{name} has no append-only file, and its release cannot be asked to save; update it, or turn appendonly on"
             )),
-            _ => Progress::Saving(format!("waiting for {name} to save its data")),
+            _ => Progress::Saving(format!("waits for {name} to save its data")),
         });
         waits.min_by_key(|wait| matches!(wait, Progress::Blocked(_)))
     }

@@ -1,5 +1,4 @@
-//! Previews a cluster's plan without running an engine. It defers the same work as an engine would for
-//! `spec.state`, `spec.updates` and lost volumes.
+//! The plan of a cluster without an engine. It holds back what an engine would: for `spec.state`, `spec.updates`, and lost volumes.
 
 use jiff::Timestamp;
 use kv_core::plan::{GroupsPlan, Observed, Plan, Step, Template, Workload};
@@ -14,11 +13,11 @@ use crate::engine::{Identity, Prober, backup, groups, sight};
 use crate::lifecycle::Lifecycle;
 use crate::provider::{Sighting, own_annotations};
 
-/// The information that an engine would get from its provider.
+/// What an engine would ask its provider.
 pub(crate) struct Provided<'a> {
-    /// The KvCluster with its effective spec, annotations and status.
+    /// The KvCluster as it is kept, with its annotations and its status.
     pub object: &'a KvCluster,
-    /// Nodes with a user-requested restart.
+    /// The nodes whose restart a user has asked for.
     pub restarts: Vec<String>,
     pub has_stopped_nodes: bool,
     pub has_outdated_proxies: bool,
@@ -29,12 +28,12 @@ pub(crate) struct Preview {
     pub observed: Observed,
     pub plan: Plan,
     pub groups: GroupsPlan,
-    /// What is deferred, and until when.
+    /// What is held back, and until when.
     pub waits: Vec<String>,
 }
 
 impl Preview {
-    /// Probes every node and computes a plan from the reports. No node is modified.
+    /// Asks every node for a report, and plans with what it hears. No node changes.
     pub(crate) async fn of(
         dialer: Dialer,
         identity: &Identity,

@@ -1,8 +1,7 @@
-//! Prevents a shard that had data on volumes from automatically starting empty. Performs no I/O.
+//! Keeps a shard that had data on volumes from starting empty by itself. Pure.
 //!
-//! The planner sees only nodes, and bootstraps ("founds") a shard whenever all of its nodes are empty. This
-//! module tracks which shards had data ([`founded`]), and blocks that step until the volumes return or a user
-//! confirms the loss ([`consent`]).
+//! The planner sees only nodes, and founds a shard when none of them has anything. This module knows which shards had data
+//! ([`founded`]), and holds that step back until the volumes return or a user consents ([`consent`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,28 +22,26 @@ mod act;
 mod tests;
 mod words;
 
-/// Number of epochs that a shard skips when it starts empty, to get past any epoch on its lost volumes.
+/// A shard that starts empty skips so many epochs, more than its lost volumes can know of.
 const SKIPPED_EPOCHS: u64 = 1 << 20;
 
-/// Tracks which shards have data and which have lost it.
+/// What is known of the shards that have data, and which of them have lost it.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     founded: BTreeMap<u16, Founded>,
     /// Whether the stored record was read.
     has_record: bool,
-    /// Old and new value of the most recently started record update.
+    /// The last change of the record that was begun: from which text, and to which.
     last_change: Option<(Option<String>, String)>,
-    /// Whether the volumes contain data from a previous KvCluster. If so, unassigned slots must also have
-    /// belonged to a shard.
+    /// Whether the volumes hold data that this KvCluster has never served. Then the free slots had a shard, too.
     is_inherited: bool,
-    /// The shards that have lost their data, as of the last pass.
+    /// The shards that have lost their data, by the last pass.
     lost: BTreeMap<u16, Lost>,
-    /// Shards that are allowed to start empty but have not been observed to do so yet.
+    /// The shards that may start empty, until they are seen to have started.
     starting: BTreeMap<u16, EmptyNodes>,
-    /// The last confirmation used by each shard.
+    /// The last consent that each shard has used.
     used: BTreeMap<u16, String>,
-    /// Whether the nodes saved their data for hibernation, which they do regardless of persistence settings.
-    /// Stays true until all shards are serving again.
+    /// Whether the nodes have saved their data for a hibernation, whatever the directives say. It holds until all shards serve again.
     pub has_hibernated: bool,
 }
 
@@ -56,7 +53,7 @@ struct Founded {
     keys: Option<u64>,
 }
 
-/// A shard whose nodes all respond but have none of its data.
+/// A shard whose nodes all answer, and have none of its data.
 #[derive(Debug)]
 struct Lost {
     nodes: EmptyNodes,
@@ -67,8 +64,7 @@ struct Lost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     AwaitsConsent,
-    /// This shard's slots are unknown, and another shard that may have owned them is still awaiting
-    /// confirmation.
+    /// It is not known which of the lost slots are this shard's, and another shard that may have them awaits consent.
     AwaitsOthers,
     Starts,
 }
@@ -76,12 +72,12 @@ enum State {
 /// A shard that has started empty.
 pub(super) struct Started {
     pub config: ShardConfig,
-    /// Describes what was lost.
+    /// A sentence on what is gone.
     pub message: String,
 }
 
 impl Losses {
-    /// Resumes from a status, which is the only record for a cluster created by an earlier release.
+    /// Goes on from a status. For a cluster of an earlier release, that is the only record.
     pub fn of(status: Option<&KvClusterStatus>, annotations: &Annotations) -> Self {
         let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
         let has_hibernated =
@@ -92,7 +88,7 @@ impl Losses {
                 let slots = SlotSet::try_from(shard.slots.clone()).ok();
                 losses.founded.insert(shard.index, Founded { slots, epoch: Epoch(shard.epoch), keys: None });
             }
-            // The previous operator may have acted on the confirmation and exited before reporting it.
+            // The last operator may have acted on the consent, and ended before it said so.
             let empty = EmptyNodes::of(shard).filter(|nodes| is_consented(annotations, shard.index, nodes));
             losses.starting.extend(empty.map(|nodes| (shard.index, nodes)));
         }
@@ -125,8 +121,7 @@ impl Losses {
                 continue;
             }
             let lost = Lost::of(shard.index, Epoch(0), &reports, annotations);
-            // Among unconfigured shards, the planner first bootstraps one that has a vote, using an epoch
-            // above that vote's.
+            // Of shards without a config, the planner founds one with a vote first, and above the epoch of that vote.
             shard.witness = match shard.witness {
                 _ if lost.state == State::AwaitsConsent => None,
                 Some(vote) if lost.nodes.ids.contains(&vote.master) => Some(vote),
@@ -142,8 +137,7 @@ impl Losses {
         }
     }
 
-    /// Blocks every step that would start a shard empty without confirmation. Returns the shards that have
-    /// just started empty.
+    /// Holds back each step of a plan that would start a shard empty without consent. Returns the shards that have just started so.
     pub fn guard(
         &mut self,
         spec: &ClusterSpec,
@@ -165,7 +159,7 @@ impl Losses {
             let Reason::FoundingAnew { master } = reason.clone() else { continue };
             let reports = answering(spec, &observed.uid.0, seen);
             if was_empty(spec, config, seen.witness, &reports) {
-                // A snapshot alone does not prove that no keys were written after it.
+                // Snapshots alone do not show that no key was written since.
                 if has_log(spec) {
                     let old = config.member(config.master).map(|old| old.name.clone()).unwrap_or_default();
                     *reason = Reason::Promoting { loss: Loss::Restarted { master: old }, master };
@@ -197,12 +191,11 @@ impl Losses {
         started
     }
 
-    /// Updates the set of shards with data. Only serving masters are trusted to remove a shard, because other
-    /// nodes' configurations may be stale.
+    /// Takes in which shards have data. Only the word of serving masters removes a shard: other configs may be old.
     fn learn(&mut self, observed: &Observed, plan: &Plan, free: &SlotSet) {
         for shard in &plan.shards {
             let Some(config) = shard.config.as_ref() else { continue };
-            // A shard that replicates from a source can recover its data from there.
+            // A source still has the data of the shard that follows it.
             let has_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
             let leads = shard.serving || shard.follows;
             if has_data && (leads || !self.founded.contains_key(&shard.index)) {
@@ -217,8 +210,7 @@ impl Losses {
                 self.founded.remove(&shard.index);
             }
         }
-        // A shard whose slots are all owned by other shards has nothing to lose. It was removed while this
-        // record was not being updated.
+        // A shard whose slots all belong to others has nothing to lose: it was removed while this record was not kept.
         let with_config = || plan.shards.iter().filter(|shard| shard.config.is_some());
         if free.is_empty() && with_config().all(|shard| shard.serving || shard.follows) {
             let present: BTreeSet<u16> = with_config().map(|shard| shard.index).collect();
@@ -227,8 +219,8 @@ impl Losses {
         }
     }
 
-    /// In a cluster recreated on retained volumes, records the previous cluster's shards whose volumes are
-    /// all gone. These are the shards that would be bootstrapped with unassigned slots.
+    /// Records the shards of a former KvCluster that have no volume left: in a cluster that is made again on old data, a shard
+    /// that would be founded with free slots.
     fn inherit(&mut self, observed: &Observed, plan: &Plan, free: &SlotSet) {
         let has_old_data = |shard: &ShardObserved| {
             let mut reports = shard.nodes.iter().filter_map(|node| node.report.as_ref());
@@ -255,16 +247,14 @@ impl Losses {
         }
     }
 
-    /// Makes lost shards wait, and keeps their slots from being assigned to other shards. `free` is the set
-    /// of unassigned slots.
+    /// Lets lost shards wait, and keeps their slots from all other shards. `free` are the slots that no config has.
     fn hold(&mut self, plan: &mut Plan, free: &SlotSet) {
         let present: BTreeSet<u16> =
             plan.shards.iter().filter(|shard| shard.config.is_some()).map(|shard| shard.index).collect();
         let absent = || self.founded.iter().filter(|(index, _)| !present.contains(index));
         let recorded =
             absent().try_fold(SlotSet::default(), |all, (_, known)| Some(all.union(known.slots.as_ref()?)));
-        // If the record matches the unassigned slots, each shard gets its own back. Otherwise the planner
-        // redistributes them.
+        // If the record accounts for the free slots, each shard gets its own back. If not, the planner deals them out anew.
         let is_exact = absent().next().is_some() && recorded.as_ref() == Some(free);
         let starts = |index: &u16| self.lost.get(index).is_some_and(|lost| lost.state == State::Starts);
         let awaited: Vec<u16> =
@@ -299,8 +289,7 @@ impl Losses {
         }
     }
 
-    /// The serialized record, if it differs from the stored one. Slots are omitted during migrations, because
-    /// they change too often.
+    /// The text of the record, if the stored one differs. While slots move, it has none: they change too often.
     fn due_record(&self, annotations: &Annotations, plan: &Plan, uid: &str) -> Option<String> {
         let moves = !plan.under_way.is_empty() || (!plan.moves.is_empty() && plan.hindrance.is_none());
         let shards =
@@ -310,8 +299,7 @@ impl Losses {
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }
 
-    /// Whether a confirmation can be removed. It may still match as long as some of the shard's nodes have
-    /// not responded.
+    /// Whether a consent is of no further use. While the nodes of a shard are not all heard, it may still fit.
     fn is_spent(&self, index: u16, plan: &Plan) -> bool {
         match self.lost.get(&index) {
             Some(lost) => lost.state == State::AwaitsConsent,
@@ -340,7 +328,7 @@ fn wait(shard: &mut ShardPlan, nodes: Vec<String>) {
     (shard.step, shard.needs_vote) = (Step::Wait(Reason::WaitingForNodes { nodes }), false);
 }
 
-/// Looks up a directive in the spec, ignoring case.
+/// The value of a directive of the spec, whose name may be in any case.
 fn directive<'a>(spec: &'a ClusterSpec, name: &str) -> Option<&'a String> {
     spec.config.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
@@ -355,7 +343,7 @@ fn has_files(spec: &ClusterSpec) -> bool {
     spec.durable && (has_log(spec) || saves)
 }
 
-/// Reports from a shard's responsive nodes.
+/// The reports of the nodes of a shard that answer.
 fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec<&'a NodeReport> {
     let alive = shard.nodes.iter();
     let alive = alive
@@ -367,8 +355,7 @@ fn answering<'a>(spec: &ClusterSpec, uid: &str, shard: &'a ShardObserved) -> Vec
         .collect()
 }
 
-/// Whether an empty shard was already empty before: its master still has its files, and no lost node can have
-/// become master since.
+/// Whether a shard without keys had none before: its master still has its files, and no lost node can have led since.
 fn was_empty(spec: &ClusterSpec, config: &ShardConfig, vote: Option<Vote>, reports: &[&NodeReport]) -> bool {
     let report = |id: NodeId| reports.iter().find(|report| report.id == id);
     let gone = config.members.iter().filter(|member| report(member.id).is_none()).count();
@@ -377,7 +364,7 @@ fn was_empty(spec: &ClusterSpec, config: &ShardConfig, vote: Option<Vote>, repor
         && vote.is_none_or(|vote| vote.epoch <= config.epoch || report(vote.master).is_some())
 }
 
-/// The slots that no shard configuration owns or has transferred to another shard.
+/// The slots that no config has, or has given to another shard.
 fn free_slots(plan: &Plan) -> SlotSet {
     let configs = plan.shards.iter().filter_map(|shard| shard.config.as_ref());
     let owned =

@@ -1,8 +1,8 @@
-//! Builds receipts from the observations of each reconciliation pass. A receipt records a failover or
-//! switchover: when the need was detected, when the nodes promised and accepted, when writes resumed, and
-//! what was lost. Elections that this operator did not run are detected by observing a new master.
+//! Receipts of changes of master, made from what each pass sees: when the need was detected, when nodes promised and
+//! accepted, when the new master took writes, and what was lost. If others held the election, for instance while no
+//! operator ran, it is noticed by the new master.
 //!
-//! Receipts are stored in the status, so they survive an operator restart.
+//! Receipts also stand in the status, so that another operator can go on from there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,25 +31,25 @@ const KEPT: usize = 5;
 /// The receipts of a cluster.
 #[derive(Debug, Default)]
 pub struct Receipts {
-    /// Completed receipts, newest first.
+    /// The finished receipts, the latest first.
     kept: Vec<Receipt>,
     shards: BTreeMap<u16, Box<Shard>>,
     /// The restarts that have lost data, or may have.
     losses: BTreeMap<Extent, LossCount>,
 }
 
-/// Per-shard state kept between reconciliation passes.
+/// What the engine remembers of a shard between passes.
 #[derive(Debug, Default)]
 struct Shard {
     /// The last known master, and the epoch of its config.
     master: Option<(String, u64)>,
-    /// The replication ID and offset that the master last reported.
+    /// The history and offset that the master last reported.
     held: Option<(String, u64)>,
-    /// The key count when a master was last seen accepting writes.
+    /// The number of keys when a master was last seen to take writes.
     keys: u64,
-    /// The failover or switchover in progress.
+    /// A change of master that is under way.
     draft: Option<Draft>,
-    /// The receipt of a completed election, held until the new master is seen accepting writes.
+    /// The receipt of a finished change, until the new master is seen to take writes.
     open: Option<Receipt>,
     /// The run id of the master when it last accepted writes.
     run_id: Option<String>,
@@ -63,11 +63,10 @@ struct Shard {
     monitor: RestartMonitor,
 }
 
-/// A receipt update to report as an event.
+/// News about a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The failover or switchover is complete: the new master accepts writes, or was replaced before it
-    /// could.
+    /// The change is over: the new master takes writes, or was replaced before it did.
     Changed(Receipt),
     /// The old master has returned, and reported how much it discarded.
     Returned(Receipt),
@@ -96,13 +95,12 @@ impl Receipts {
         Self { kept, shards, losses: record.losses }
     }
 
-    /// The most recent receipts, newest first.
+    /// The last receipts, the latest first.
     pub(crate) fn list(&self) -> &[Receipt] {
         &self.kept
     }
 
-    /// Makes the next pass create a receipt for a shard that started empty with this config, regardless of
-    /// its previously known state.
+    /// Has the next pass make a receipt for a shard that has started empty with this config, whatever is known of it before.
     pub(crate) fn note_loss(&mut self, config: &ShardConfig, now: Timestamp) {
         let state = self.shards.entry(config.shard).or_default();
         let new = || (config.member(config.master).map(|member| member.name.clone()).unwrap_or_default(), 0);
@@ -112,8 +110,7 @@ impl Receipts {
         state.draft = Some(Draft::of_loss(config.epoch, None, &MicroTime(micros(now))));
     }
 
-    /// Processes a reconciliation pass, and returns the updates to report. `served` returns when a node was
-    /// last seen accepting writes.
+    /// Takes in a pass, and returns what is new. `served` says when a node was last seen to take writes.
     pub fn look(
         &mut self,
         observed: &Observed,
@@ -124,7 +121,7 @@ impl Receipts {
     ) -> Vec<News> {
         let (now, mut news) = (MicroTime(micros(now)), Vec::new());
         let served = |name: &str| served(name).map(|time| MicroTime(micros(time)));
-        // A shard that is removed and added again starts with fresh state.
+        // A shard that was removed and comes back is a new one.
         let there: BTreeSet<u16> = plan.shards.iter().map(|shard| shard.index).collect();
         self.shards.retain(|index, _| there.contains(index));
         for shard in &plan.shards {
@@ -170,8 +167,8 @@ impl Receipts {
         news
     }
 
-    /// Inserts a receipt at this index. If the list is full, the oldest receipt is dropped, unless it is the
-    /// only record of a total loss.
+    /// Inserts a receipt at this index. If the list is full, the oldest receipt goes, unless it is the only
+    /// one of a total loss.
     fn keep(&mut self, index: usize, receipt: Receipt) {
         self.kept.insert(index, receipt);
         if self.kept.iter().position(|receipt| receipt.lost == Lost::All) == Some(KEPT) {
@@ -189,8 +186,8 @@ impl Receipts {
 }
 
 impl Shard {
-    /// Processes a reconciliation pass. If the master has changed, returns the new receipt, along with the
-    /// previous receipt if its master was never seen accepting writes.
+    /// Takes in a pass. Returns the receipt of a new change, and the receipt before it, if that one's master was never
+    /// seen to take writes.
     fn look(
         &mut self,
         plan: &ShardPlan,
@@ -221,7 +218,7 @@ impl Shard {
                 );
                 has_slots.then_some(receipt)
             }
-            // Ignore configs older than the known one.
+            // An older config than the known one changes nothing.
             Some(known) if known.1 > config.epoch.0 => {
                 self.master = Some(known);
                 return (None, None);
@@ -236,8 +233,8 @@ impl Shard {
         (made, over)
     }
 
-    /// Detects that a shard that once had a master is being bootstrapped again, because no node has its data
-    /// or configuration. The new master may have the same name as the old one.
+    /// Notes that a shard is founded as if it were new, though it had a master: all its data are gone, and no node
+    /// knows of it any more. The new master may have the same name as the old one.
     fn note_new_founding(
         &mut self,
         plan: &ShardPlan,
@@ -256,7 +253,7 @@ impl Shard {
         self.draft.as_ref().is_some_and(Draft::is_anew)
     }
 
-    /// Records the progress of an ongoing failover or switchover.
+    /// Notes the progress of a change that is under way.
     fn note(
         &mut self,
         plan: &ShardPlan,
@@ -281,8 +278,8 @@ impl Shard {
         };
         let cause = reason.and_then(|reason| Some((reason, reason.cause(self.draft.is_some())?)));
         let Some((reason, cause)) = cause else {
-            // An unrelated step may briefly be planned while requests to the nodes are in flight. Keep the
-            // draft until the master accepts writes again.
+            // While nodes are being asked, another step may be planned for a moment. The draft stays until the master
+            // takes writes again.
             if master.is_some_and(NodeReport::takes_writes) {
                 self.draft = None;
             }
@@ -295,7 +292,7 @@ impl Shard {
         }
     }
 
-    /// Returns the draft for the election that produced this config.
+    /// What is known of the change that made this config.
     fn draft(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Draft {
         let draft = self.draft.take();
         let own = draft.as_ref().is_some_and(|draft| draft.is_own(config.epoch));
@@ -303,13 +300,12 @@ impl Shard {
         told.or(draft).unwrap_or_else(|| Draft::of_others(now.clone()))
     }
 
-    /// Completes and returns the open receipt once its master accepts writes.
+    /// Returns the receipt of the last change, once its master takes writes.
     fn serve(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Option<Receipt> {
         let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
         let leads = reports.find(|report| report.id == config.master && report.takes_writes())?;
         let mut receipt = self.open.take_if(|open| open.epoch <= config.epoch.0)?;
-        // The operator sees an election by the nodes only after a delay, so prefer the master's own
-        // timestamp.
+        // The nodes changed the master some time before it is seen here.
         let told = leads.serving_since_ms.and_then(draft::time).filter(|_| receipt.by == Proposer::Nodes);
         receipt.served = Some(told.unwrap_or_else(|| now.clone()));
         receipt.interruption = receipt.interruption_ms().map(|ms| format!("{ms}ms"));
@@ -327,7 +323,7 @@ fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {
     observed.shards.iter().find(|shard| shard.index == index)
 }
 
-/// Truncates a timestamp to microseconds, the precision of the status.
+/// A time in microseconds: the status keeps no finer ones.
 fn micros(time: Timestamp) -> Timestamp {
     Timestamp::from_microsecond(time.as_microsecond()).unwrap_or(time)
 }

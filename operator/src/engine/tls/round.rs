@@ -1,5 +1,4 @@
-//! One TLS reconciliation round: reads the Secrets, stores the next state, publishes the CAs and prompts the
-//! nodes to load the change.
+//! One round: reads the Secrets, stores the next state, publishes the CAs, and has nodes take up the change.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,11 +17,11 @@ pub(super) struct Round<P> {
     pub provider: Arc<P>,
     pub cluster: String,
     pub facts: Facts,
-    /// The last state known to be stored. Used to recover if the Secret has been deleted.
+    /// The last state that is known to have been stored. It stands in for a Secret that somebody has deleted.
     pub state: Option<Arc<State>>,
-    /// Whether the initial state may start directly in the spec's mode.
+    /// Whether a first state may have the mode of the spec at once.
     pub at_once: bool,
-    /// Whether the round was triggered by its timer. Only then are lagging nodes prompted again.
+    /// Whether the round runs because its time has come. Only then are nodes hurried again.
     pub is_due: bool,
     pub problems: Vec<String>,
 }
@@ -33,7 +32,7 @@ pub struct Outcome {
     pub(super) state: Option<Arc<State>>,
     pub(super) handshakes: Handshakes,
     pub(super) was_due: bool,
-    /// Why parts of the spec could not be applied. The cluster keeps its previous settings for them.
+    /// Why something is not as the spec says. The cluster goes on with what it had.
     pub(super) problems: Vec<String>,
 }
 
@@ -79,7 +78,7 @@ impl<P: Provider> Round<P> {
         }
     }
 
-    /// Returns the `Ok` value, or records the error as a problem prefixed with `subject`.
+    /// The value of a result. An error becomes a problem of `subject`.
     fn note<T>(&mut self, subject: &str, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|error| self.problems.push(format!("{subject}: {error}"))).ok()
     }
@@ -109,16 +108,14 @@ impl<P: Provider> Round<P> {
         Some(())
     }
 
-    /// Computes the next state. Parts of the spec that cannot be resolved keep their current values. If TLS
-    /// is not enabled yet, any such part blocks the whole change.
+    /// The next state. A part of the spec that cannot be had stays as it is; without TLS so far, everything does.
     async fn next(&mut self, inherited: Option<OwnCa>) -> Option<State> {
         let now = jiff::Timestamp::now().as_second();
         let (state, wanted) = (self.state.clone(), self.facts.wanted.clone());
         let mut own = state.as_ref().and_then(|state| state.own.clone()).or(inherited);
         let (issued, clients) = match &wanted {
             Some(wanted) => (self.certificate(wanted, &mut own, now).await, self.clients(&wanted.spec).await),
-            // The state was lost. Telling the nodes to accept plaintext requires a bundle, which must contain
-            // some certificate.
+            // The state is lost, and only a file with some certificate can tell the nodes to accept plaintext.
             None if state.is_none() => {
                 let order = Order { cluster: self.cluster.clone(), lifetime: 24 * 3600, ..Order::default() };
                 (Some(self.note("spec.tls", OwnCa::renewed(None, order, now))?.issued), Some(None))
@@ -146,7 +143,7 @@ impl<P: Provider> Round<P> {
         Some(next)
     }
 
-    /// The certificate that the spec requests, or `None` if it is currently unavailable.
+    /// The certificate that the spec asks for; `None` if it cannot be had now.
     async fn certificate(&mut self, wanted: &WantedTls, own: &mut Option<OwnCa>, now: i64) -> Option<Issued> {
         let order = wanted.order(&self.cluster, self.facts.hosts.clone());
         let running = self.state.clone().filter(|state| state.mode.is_some());
@@ -161,8 +158,7 @@ impl<P: Provider> Round<P> {
             let (field, name) = ("spec.tls.issuerRef", tls::issued_secret(&self.cluster));
             let ordered = self.provider.order(issuer, &order).await;
             self.note(field, ordered);
-            // A missing certificate is not a problem until issuance is overdue. An existing certificate stays
-            // usable if its renewal fails.
+            // A missing certificate is no problem until the order is late. One whose renewal fails is still good.
             let values = self.provider.issued(&name).await;
             let values = self.note(field, values)??;
             return self.note(field, check(&values).map_err(|why| format!("Secret {name} {why}")));
@@ -171,7 +167,7 @@ impl<P: Provider> Round<P> {
         Some(own.insert(renewed).issued.clone())
     }
 
-    /// The client certificate settings from the spec, or `None` if their CAs are currently unavailable.
+    /// The check of clients that the spec asks for; `None` if its CAs cannot be had now.
     async fn clients(&mut self, spec: &crd::Tls) -> Option<Option<ClientCertificates>> {
         let Some(wanted) = &spec.client_certificates else { return Some(None) };
         let field = "spec.tls.clientCertificates.caSecretRef";

@@ -1,4 +1,4 @@
-//! Compares a cluster's Kubernetes objects with the desired state and writes those that differ.
+//! Writes the objects of a cluster where they differ from the wanted ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,22 +24,22 @@ use super::{explain, lock, names, volumes};
 use crate::crd::ExternalType;
 use crate::provider::backup::BackupWork;
 
-/// Why an object could not be reconciled.
+/// Why an object is not as wanted.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The API server rejected a request or did not respond.
+    /// The API server refused a request, or did not answer.
     #[error("cannot {verb} {kind} {name}: {why}")]
     Api {
-        /// The attempted operation.
+        /// What the request was to do.
         verb: &'static str,
         /// Kind of the object.
         kind: &'static str,
         /// Name of the object.
         name: String,
-        /// The API server's response.
+        /// The answer of the API server.
         why: String,
     },
-    /// An object with this name exists but is not owned by this cluster.
+    /// An object of this name exists, and belongs to somebody else.
     #[error(
         "{kind} {name} exists and does not belong to this cluster; delete or rename it, or rename the cluster"
     )]
@@ -49,10 +49,9 @@ pub enum ApplyError {
         /// Name of the object.
         name: String,
     },
-    /// The object belongs to a deleted cluster with the same name, and will be garbage collected.
+    /// An object of this name belongs to a deleted cluster with the same name. Kubernetes will collect it.
     #[error(
-        "{kind} {name} is left over from a deleted cluster with the same name; Kubernetes is about to \
-         delete it"
+        "{kind} {name} is left over from a deleted cluster of this name; Kubernetes is about to delete it"
     )]
     Leftover {
         /// Kind of the object.
@@ -60,10 +59,9 @@ pub enum ApplyError {
         /// Name of the object.
         name: String,
     },
-    /// Another writer keeps reverting a field.
+    /// Somebody else keeps changing a field back.
     #[error(
-        "another controller or tool keeps overwriting {field} of {kind} {name}; stop it from changing \
-         this field"
+        "{kind} {name} does not keep its {field}: something else writes it again and again; make that stop"
     )]
     Contested {
         /// Kind of the object.
@@ -73,14 +71,14 @@ pub enum ApplyError {
         /// The path of the field.
         field: String,
     },
-    /// A volume cannot be expanded to the desired size.
+    /// A volume cannot grow to the wanted size.
     #[error("PersistentVolumeClaim {name} cannot grow to {size}: {why}")]
     Growth {
-        /// Name of the PVC.
+        /// Name of the claim.
         name: String,
-        /// The desired size.
+        /// The wanted size.
         size: String,
-        /// The API server's response.
+        /// The answer of the API server.
         why: String,
     },
 }
@@ -88,54 +86,53 @@ pub enum ApplyError {
 /// One write to the API server.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Create or update an object.
+    /// Create or change an object.
     Apply {
-        /// The desired object.
+        /// The object as wanted.
         built: Built,
         /// The first field that differs; `None` if the object does not exist.
         field: Option<String>,
     },
-    /// Delete an object that is no longer needed.
+    /// Delete an object that is no longer wanted.
     Delete {
         /// Kind of the object.
         kind: Kind,
         /// Name of the object.
         name: String,
-        /// UID precondition, which protects a recreated object with the same name.
+        /// UID of the object, so that no later object of this name is deleted.
         uid: String,
     },
-    /// Expand a volume.
+    /// Let a volume grow.
     Grow {
-        /// Name of the PVC.
+        /// Name of the claim.
         name: String,
-        /// The desired size.
+        /// The wanted size.
         size: String,
     },
-    /// Reduce a PVC's storage request after a failed expansion.
+    /// Reduce the request of a claim whose volume could not grow.
     TakeBack {
-        /// Name of the PVC.
+        /// Name of the claim.
         name: String,
-        /// The new requested size.
+        /// The new size in the request.
         size: String,
     },
-    /// Remove a PVC label that older releases set, because it could cause Argo CD to delete the volume.
+    /// Remove a label from a volume that earlier releases set, and by which Argo CD could delete the volume.
     Spare {
-        /// Name of the PVC.
+        /// Name of the claim.
         name: String,
     },
-    /// Apply the spec's labels and annotations to a PVC.
+    /// Give the claim of a volume the labels and annotations of the spec.
     Describe {
-        /// Name of the PVC.
+        /// Name of the claim.
         name: String,
-        /// The labels and annotations. The API server removes previously applied ones that are no longer
-        /// listed.
+        /// The labels and annotations. The API server removes those that were applied before and are missing now.
         metadata: Value,
     },
-    /// Restore a pod's selector labels.
+    /// Restore the labels by which a pod is selected.
     Label {
         /// Name of the pod.
         name: String,
-        /// UID precondition, which protects a recreated pod with the same name.
+        /// UID of the pod, so that no later pod of this name gets the labels.
         uid: String,
         /// The labels.
         labels: Value,
@@ -149,7 +146,7 @@ impl Change {
         matches!(self, Self::Apply { field: None, .. })
     }
 
-    /// Whether the change is optional cleanup that is not needed to reach the desired state.
+    /// Whether the cluster is as wanted without the change, too.
     #[must_use]
     pub const fn is_courtesy(&self) -> bool {
         matches!(self, Self::TakeBack { .. } | Self::Delete { kind: Kind::Service, .. })
@@ -166,8 +163,7 @@ impl Change {
         })
     }
 
-    /// Returns a digest that identifies the change. It is short because one is kept per object for several
-    /// minutes.
+    /// Differs between changes. It is short, since it is kept for minutes for each object.
     #[must_use]
     pub fn digest(&self) -> String {
         digest(format!("{self:?}").as_bytes())
@@ -198,19 +194,19 @@ impl std::fmt::Display for Change {
             Self::Delete { kind, name, .. } => write!(f, "delete {} {name}", kind.name()),
             Self::Grow { name, size } => write!(f, "grow PersistentVolumeClaim {name} to {size}"),
             Self::TakeBack { name, size } => {
-                write!(f, "reset the request of PersistentVolumeClaim {name} to {size}")
+                write!(f, "have PersistentVolumeClaim {name} ask for {size} again")
             }
             Self::Spare { name } => {
-                write!(f, "remove the label {} from PersistentVolumeClaim {name}", names::INSTANCE)
+                write!(f, "take the label {} from PersistentVolumeClaim {name}", names::INSTANCE)
             }
             Self::Describe { name, .. } => write!(f, "label PersistentVolumeClaim {name}"),
-            Self::Label { name, .. } => write!(f, "restore the labels of Pod {name}"),
+            Self::Label { name, .. } => write!(f, "give Pod {name} back its labels"),
         }
     }
 }
 
-/// Tracks objects that were mutated on admission, for example by GKE Autopilot or Kyverno. The stored form is
-/// treated as the desired state until someone changes the object again.
+/// Objects that the API server stored otherwise than they were written, because admission changes them, as with GKE
+/// Autopilot and Kyverno. The stored form counts as wanted until somebody changes the object again.
 #[derive(Debug, Default)]
 pub struct Admitted(Mutex<BTreeMap<Object, Kept>>);
 
@@ -222,7 +218,7 @@ struct Kept {
 }
 
 impl Admitted {
-    /// Records what the API server stored for an object.
+    /// Takes in what the API server stored for an object.
     fn note(&self, built: &Built, live: &Value) {
         let object = (built.kind.name(), built.name.clone());
         let mut kept = lock(&self.0);
@@ -233,12 +229,12 @@ impl Admitted {
         let came = in_place_of(&built.object, live);
         let is_news = kept.get(&object).is_none_or(|before| before.came != came);
         if is_news {
-            tracing::info!(kind = object.0, name = %object.1, %field, "the API server modified a field; keeping the modified value");
+            tracing::info!(kind = object.0, name = %object.1, %field, "the API server has changed a field; the operator leaves it like that");
         }
         kept.insert(object, Kept { asked: built.object.clone(), came });
     }
 
-    /// Whether `wanted` is what was last written, and `live` still matches what the API server stored for it.
+    /// Whether an object is still as it was stored when the same was last written.
     fn holds(&self, built: &Built, wanted: &Value, live: &Value) -> bool {
         let kept = lock(&self.0);
         let kept = kept.get(&(built.kind.name(), built.name.clone()));
@@ -246,8 +242,8 @@ impl Admitted {
     }
 }
 
-/// Returns the changes needed to reach the desired state, plus an error for each object that the cluster does
-/// not own. `hidden` lists the cluster's pods that are missing from the watches.
+/// The changes that make the cluster as wanted, and an error for each object that belongs to somebody else. `hidden`
+/// are pods of the cluster that the watches do not show.
 #[must_use]
 pub fn changes(
     cluster: &Cluster,
@@ -260,9 +256,9 @@ pub fn changes(
     changes_for(None, cluster, &Inheritance::default(), workloads, stores, hidden, (admitted, &rollout, None))
 }
 
-/// Like [`changes`], but NetworkPolicies only allow operators from `operator_namespace`, and the cluster may
-/// have inherited nodes from a previous KvCluster. Orphaned objects produce neither changes nor errors.
-/// `rollout` restricts proxy updates to the update windows, and `backup` is the work for `kv-backup`.
+/// Like [`changes`], with NetworkPolicies that let in only the operators of this namespace, and for a cluster that may
+/// have nodes of a former one. Its orphans get neither a change nor an error. `rollout` keeps the proxies to the update windows.
+/// `backup` is the work of `kv-backup`.
 pub(crate) fn changes_for(
     operator_namespace: Option<&str>,
     cluster: &Cluster,
@@ -292,8 +288,7 @@ pub(crate) fn changes_for(
     for built in objects {
         let wanted = stamped(built.object.clone());
         let field = match stores.get(built.kind, &cluster.namespace, &built.name) {
-            // It is unknown whether this Service is needed, so trust the operator that last created or
-            // deleted it.
+            // The operator that created or deleted this Service knew whether it is needed.
             None if cluster.is_whole.is_none() && is_for_plain_clients(cluster, &built.name) => continue,
             None => None,
             Some(_) if orphans.iter().any(|one| one.kind == built.kind && one.name == built.name) => continue,
@@ -302,8 +297,8 @@ pub(crate) fn changes_for(
                     refused.push(error);
                     continue;
                 }
-                // Compare without the digest stamp first, to find the field that differs. The stamp only
-                // shows that something changed.
+                // First the comparison without the stamp: it names the field that differs. The stamp only says that
+                // something does.
                 match difference(&built.object, &live).or_else(|| difference(&wanted, &live)) {
                     None => continue,
                     Some(_) if admitted.holds(&built, &wanted, &live) => continue,
@@ -339,17 +334,17 @@ pub(crate) fn changes_for(
     (changes, refused)
 }
 
-/// Returns a deletion if the object is owned by this cluster and its shard is no longer needed.
+/// The deletion of an object, if it belongs to this cluster and to a shard that is no longer wanted.
 fn surplus(cluster: &Cluster, workloads: &[Workload], kind: Kind, meta: &ObjectMeta) -> Option<Change> {
     let (name, uid) = (meta.name.clone()?, meta.uid.clone()?);
-    // Identify the shard by name, because labels can be removed.
+    // By the name, since labels can be lost.
     let shard = names::shard_of_set(&cluster.name, &name)?;
     let is_wanted = workloads.iter().any(|workload| workload.shard == shard);
     (is_alive_and_own(cluster, meta) && !is_wanted).then_some(Change::Delete { kind, name, uid })
 }
 
-/// Returns deletions for external Services that are no longer needed. A node being removed keeps its Service
-/// while it still redirects clients.
+/// The deletions of external Services that are no longer wanted. A removed node keeps its Service while it still
+/// redirects clients.
 fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &Key) -> Vec<Change> {
     let wanted: BTreeSet<_> = wanted.iter().map(|built| &built.name).collect();
     let has_services =
@@ -367,8 +362,8 @@ fn surplus_external(cluster: &Cluster, wanted: &[Built], stores: &Stores, key: &
     stores.services_of(key).iter().filter_map(deletion).collect()
 }
 
-/// Returns deletions for proxy and `kv-backup` objects that are no longer needed. The proxy Secret is kept,
-/// because its password is useless once the nodes have dropped the user.
+/// The deletions of the objects of proxies and `kv-backup` that are no longer wanted. The proxies' Secret stays: its password
+/// opens nothing once the nodes have dropped the user.
 fn surplus_beside_nodes(cluster: &Cluster, wanted: &[Built], stores: &Stores) -> Vec<Change> {
     let deletion = |(kind, name): (Kind, String)| {
         let live = stores.get(kind, &cluster.namespace, &name)?;
@@ -394,7 +389,7 @@ fn is_alive_and_own(cluster: &Cluster, meta: &ObjectMeta) -> bool {
     is_own && meta.deletion_timestamp.is_none()
 }
 
-/// Whether the named Service is for non-cluster-aware clients.
+/// Whether a Service of this name is for clients that know no cluster.
 fn is_for_plain_clients(cluster: &Cluster, name: &str) -> bool {
     [names::master(&cluster.name), names::readonly(&cluster.name)].iter().any(|service| service == name)
 }
@@ -426,7 +421,7 @@ fn owned(cluster: &Cluster, kind: &'static str, name: &str, live: &Value) -> Res
     }
 }
 
-/// Builds the error for an object that the cluster does not own, based on its owner references.
+/// The error for an object that is not the cluster's own, by its owner references.
 pub(super) fn foreign(
     cluster: &Cluster,
     kind: &'static str,
@@ -440,10 +435,10 @@ pub(super) fn foreign(
     }
 }
 
-/// Applies one change. Returns false if there was nothing to write, which can happen when the watches lag.
+/// Writes one change. Returns false if nothing had to be written: the watches may have been late.
 ///
 /// # Errors
-/// Fails if the API server rejects the change, or the cluster does not own the object.
+/// If the API server refuses it, or the object belongs to somebody else.
 pub async fn write(
     client: &Client,
     cluster: &Cluster,
@@ -478,7 +473,7 @@ pub async fn write(
         },
         Change::TakeBack { name, size } => match resize(client, cluster, name, size).await {
             Ok(()) => Ok(true),
-            // Before Kubernetes 1.32, a PVC's request cannot be reduced. The volume still has the right size.
+            // Before Kubernetes 1.32, no claim can request less. The volume has the right size all the same.
             Err(kube::Error::Api(status)) if status.code == 422 => Ok(false),
             Err(source) => Err(failed("patch", "PersistentVolumeClaim", name, source)),
         },
@@ -502,7 +497,7 @@ pub async fn write(
                 .await
             {
                 Ok(_) => Ok(true),
-                // The PVC was deleted, and may have been recreated.
+                // The claim is gone, and another one of this name may exist.
                 Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(false),
                 Err(source) => Err(failed("label", "PersistentVolumeClaim", name, source)),
             }

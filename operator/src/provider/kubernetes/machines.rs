@@ -1,6 +1,5 @@
-//! Tracks Kubernetes nodes, called "machines" in identifiers to distinguish them from KV nodes: their zones
-//! and addresses, and whether they are draining or unresponsive. The operator also works without permission
-//! to watch them.
+//! The machines that pods run on (Nodes, in Kubernetes' words): their zones and addresses, whether they are being
+//! drained, and whether they are silent. An operator that may not watch Nodes works without this.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,11 +18,11 @@ use super::stores::Wakers;
 use super::{explain, lock};
 use crate::crd::MachineAddress;
 
-/// The zone label on Kubernetes nodes and pods.
+/// The label of machines and pods that names their zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Taints that mark a Kubernetes node for removal. They are set by `kubectl cordon` and `drain`,
-/// cluster-autoscaler, Karpenter, and Karpenter before 1.0.
+/// Taints of machines that are about to go: by `kubectl cordon` and `drain`, cluster-autoscaler, Karpenter, and
+/// Karpenter before 1.0.
 const LEAVING: [&str; 5] = [
     "node.kubernetes.io/unschedulable",
     "node.kubernetes.io/out-of-service",
@@ -32,26 +31,26 @@ const LEAVING: [&str; 5] = [
     "karpenter.sh/disruption",
 ];
 
-/// How long the operator waits at startup for the list of Kubernetes nodes.
+/// How long an operator that starts waits for the list of machines.
 const LISTING: Duration = Duration::from_secs(10);
 
-/// A Kubernetes node.
+/// A machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// The Kubernetes node's zone.
+    /// The machine's zone.
     pub zone: Option<String>,
-    /// Whether the Kubernetes node is being drained.
+    /// Whether the machine is being drained.
     pub draining: bool,
-    /// Whether the Kubernetes node is `NotReady`, or its kubelet has stopped reporting.
+    /// Whether the machine is `NotReady`, or its kubelet has been silent for a while.
     pub silent: bool,
-    /// The address on the internal network.
+    /// Its address in the machines' own network.
     pub internal_ip: Option<String>,
-    /// The public address.
+    /// Its public address.
     pub external_ip: Option<String>,
 }
 
 impl Machine {
-    /// Extracts the relevant fields from a Node object.
+    /// Reads a machine from its Node.
     #[must_use]
     pub fn of(node: &Node) -> Self {
         let spec = node.spec.as_ref();
@@ -73,7 +72,7 @@ impl Machine {
     }
 }
 
-/// A Kubernetes node with its first address of each type and IP family.
+/// A machine, with its first address of each kind and IP family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     machine: Machine,
@@ -98,23 +97,23 @@ impl Entry {
     }
 }
 
-/// All Kubernetes nodes, keyed by name.
+/// All machines, by name.
 #[derive(Clone, Debug, Default)]
 pub struct Machines(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
     machines: BTreeMap<String, Entry>,
-    /// Buffer for a listing that is still in progress.
+    /// The machines in a list that has not arrived completely.
     listed: BTreeMap<String, Entry>,
-    /// The error from the watch, if it is failing.
+    /// Why the machines are not known, if they are not.
     error: Option<String>,
-    /// Whether the initial listing is still pending.
+    /// Whether the first list has neither arrived nor failed.
     listing: watch::Sender<bool>,
 }
 
 impl Machines {
-    /// Starts the watch, which runs until `tasks` is dropped.
+    /// Starts the watch. It runs until the set of tasks is dropped.
     pub fn watch(client: &Client, wakers: &Wakers, tasks: &mut JoinSet<()>) -> Self {
         let machines = Self::default();
         lock(&machines.0).listing.send_replace(true);
@@ -129,21 +128,20 @@ impl Machines {
         machines
     }
 
-    /// Waits until the initial listing completes or fails. Until then, external clients would be given wrong
-    /// addresses.
+    /// Waits until the machines are known, or cannot be. Before that, external clients would be told wrong addresses.
     pub async fn ready(&self) {
         let mut listing = lock(&self.0).listing.subscribe();
         let _in_time = tokio::time::timeout(LISTING, listing.wait_for(|listing| !listing)).await.is_ok();
     }
 
-    /// Returns the addresses of all Kubernetes nodes.
+    /// The addresses of all machines.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         let known = lock(&self.0);
         known.machines.values().flat_map(|one| &one.addresses).map(|(_, address)| address.clone()).collect()
     }
 
-    /// Returns the addresses of a pod's Kubernetes node, with the preferred type first.
+    /// The addresses of the machine that a pod runs on, those of the preferred kind first.
     pub(super) fn addresses_of(&self, pod: &Pod, preferred: MachineAddress) -> Vec<String> {
         let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
         let found = name.and_then(|name| Some(lock(&self.0).machines.get(name)?.addresses.clone()));
@@ -152,26 +150,25 @@ impl Machines {
         addresses.into_iter().map(|(_, address)| address).collect()
     }
 
-    /// Returns the Kubernetes node that a pod runs on, if known.
+    /// The machine that a pod runs on, if it is known.
     #[must_use]
     pub fn of_pod(&self, pod: &Pod) -> Option<Machine> {
         self.get(pod.spec.as_ref()?.node_name.as_ref()?)
     }
 
-    /// Looks up a Kubernetes node by name.
+    /// The machine of this name, if it is known.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Machine> {
         lock(&self.0).machines.get(name).map(|entry| entry.machine.clone())
     }
 
-    /// Returns the error if Kubernetes nodes cannot be watched.
+    /// Why machines are not known; `None` if they are.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         lock(&self.0).error.clone()
     }
 
-    /// Applies a watch event and returns whether anything relevant changed. Node objects are updated often,
-    /// mostly in irrelevant ways.
+    /// Takes in an event of the watch. Returns whether it brings news: Nodes are written often, mostly without any.
     fn take(&self, event: Result<Event<Node>, watcher::Error>) -> bool {
         let mut known = lock(&self.0);
         let is_forbidden = matches!(&event, Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403);
@@ -207,7 +204,7 @@ impl Machines {
                 let text = why(&error);
                 let news = known.error.replace(text.clone()).as_ref() != Some(&text);
                 if news {
-                    tracing::warn!(error = %text, "cannot watch Kubernetes nodes; retrying");
+                    tracing::warn!(error = %text, "the machines that pods run on cannot be watched; trying again");
                 }
                 news
             }
@@ -224,7 +221,7 @@ fn why(error: &watcher::Error) -> String {
 
 #[cfg(test)]
 impl Machines {
-    /// Builds a set of fake Kubernetes nodes for tests.
+    /// Machines for a test.
     pub fn made_up(nodes: &[serde_json::Value]) -> Self {
         let machines = Self::default();
         for node in nodes {

@@ -1,30 +1,28 @@
-//! The Kubernetes provider. Runs each shard as a StatefulSet, with supporting Services, Secrets and other
-//! objects.
+//! Clusters on Kubernetes: a StatefulSet for each shard, and the Services, Secrets and other objects around them.
 //!
-//! Pure modules:
-//! - `build` builds the desired objects, and `differ` compares them with the live ones.
-//! - `view` and `proxies` derive node and proxy state from pods, and `external` derives external addresses.
-//! - `settling` determines when external addresses can be expected to work.
-//! - `backup` finds the `kv-backup` pod, and `deployed` diagnoses why it or a proxy is not running.
-//! - `volumes` compares volume sizes with the spec, and `claims` finds deleted and unused PVCs.
-//! - `memory` compares pod memory limits with the spec and the data size.
+//! These modules are pure:
+//! - `build` makes the wanted objects, and `differ` compares them with the live ones.
+//! - `view` reads pods as nodes, `proxies` as proxies, and `external` their addresses outside the pods' network.
+//! - `backup` finds the pod of `kv-backup`, and `deployed` says why it or a proxy does not run.
+//! - `volumes` compares the sizes of volumes with the spec, and `claims` finds those that are deleted or left over.
+//! - `memory` compares the memory limits of pods with the spec and with the data.
+//! - `settling` says from when these addresses work.
 //!
-//! Modules that talk to the API server:
-//! - `cluster` derives the desired state, `sight` observes the actual state, and `reconcile` resolves the
-//!   differences.
-//! - `apply` writes objects, and `retries` schedules retries of failed writes.
-//! - `removal` removes pods for restarts and rebuilds, and `evict` does so within disruption budgets.
+//! These talk to the API server:
+//! - `cluster` finds what a KvCluster asks for, `sight` gathers what there is, and `reconcile` removes the differences.
+//! - `apply` writes objects, and `retries` says when to try again what failed.
+//! - `removal` removes pods that are to be restarted or rebuilt, and `evict` does so within disruption budgets.
 //! - `object` reads and annotates the KvCluster, and publishes its events.
-//! - `stores` caches watched objects, `machines` caches Kubernetes nodes, and `hidden` finds pods that the
-//!   watches miss.
-//! - `witness` stores the operator's votes, and `lease` implements leader election.
-//! - `tls` stores certificates, and `certificate` requests them from cert-manager.
-//! - `own_secrets` maintains the generated Secrets, including `recovery` and `connection`.
-//! - `orphans` adopts the objects of a previous cluster.
-//! - `lifecycle` pauses and hibernates a cluster, and restricts proxy rollouts to the update windows.
-//! - `retired` tracks the nodes of removed shards until Kubernetes stops them.
-//! - `revisions` relabels running pods.
-//! - `trouble` diagnoses why nodes do not start, and `refused` triggers retries of rejected pods.
+//! - `stores` holds what the watches show, `machines` likewise for Nodes, and `hidden` finds pods that the watches
+//!   miss.
+//! - `witness` stores the operator's votes, and `lease` chooses which of several operators acts.
+//! - `tls` stores certificates, and `certificate` orders them from cert-manager.
+//! - `own_secrets` keeps the generated Secrets, among them `recovery` and `connection`.
+//! - `orphans` adopts the objects of a former cluster.
+//! - `lifecycle` pauses and hibernates a cluster, and keeps its proxies to the update windows.
+//! - `retired` knows the nodes of removed shards before Kubernetes stops them.
+//! - `revisions` gives running pods new labels.
+//! - `trouble` finds out why nodes do not start, and `refused` has refused pods tried again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -118,20 +116,20 @@ use stores::{Key, SecretWatch, Stores};
 use trouble::inquiry::Inquiry;
 use witness::{Witness, WitnessError};
 
-/// Limits concurrent object writes across all clusters. If the API server were overloaded, many requests
-/// would time out.
+/// Limits how many objects are written at a time, for all clusters together. An overloaded API server would answer many
+/// requests too late.
 static WRITERS: Semaphore = Semaphore::const_new(16);
 
-/// The provider for one cluster on Kubernetes.
+/// One cluster on Kubernetes.
 pub struct KubernetesProvider {
     client: Client,
     pub(crate) stores: Stores,
     pub(crate) metrics: Arc<Metrics>,
     cluster: Mutex<Arc<Cluster>>,
-    /// Warnings about keys without a value in the last applied manifest.
+    /// Warnings of the keys without a value in the manifest that was applied last.
     keys_without_value: Mutex<Vec<String>>,
     annotations: Mutex<Annotations>,
-    /// Data size of the largest shard, in bytes.
+    /// The bytes that the data of the largest shard take.
     used: AtomicU64,
     memory: Mutex<Memory>,
     secrets: Mutex<OwnSecrets>,
@@ -149,20 +147,20 @@ pub struct KubernetesProvider {
     backups: Mutex<Backups>,
 }
 
-/// Cached state. Losing it only causes extra work.
+/// What saves work. Nothing is lost without it.
 struct Memory {
-    /// The inputs of the last comparison that found no differences. The comparison is skipped while they are
-    /// unchanged.
+    /// Everything that was compared when nothing differed last. While it stays the same, nothing needs to be compared
+    /// again.
     clean: Option<(Fingerprint, Option<BackupWork>)>,
-    /// A copy of the passwords, in case their Secrets are deleted.
+    /// The passwords in the Secrets, in case somebody deletes the Secrets.
     passwords: Passwords,
     /// The writes that failed.
     retries: Retries<Error>,
-    /// Unlabelled pods found by the last observation.
+    /// The pods without labels that the last sighting found.
     hidden: Vec<Arc<Pod>>,
-    /// StatefulSets whose pods the API server rejects.
+    /// The StatefulSets whose pods are refused by the API server.
     refused: Vec<String>,
-    /// Pods that differ from the current template only in labels and annotations.
+    /// The pods that lack only labels and annotations of the present template.
     relabellings: Vec<Relabelling>,
 }
 
@@ -209,20 +207,20 @@ impl KubernetesProvider {
         }
     }
 
-    /// Uses a separate client for evictions. See [`Evictions::new`].
+    /// Uses another client for evictions, see [`Evictions::new`].
     #[must_use]
     pub fn evicting(self, client: Client) -> Self {
         Self { evictions: Evictions::new(client), ..self }
     }
 
-    /// Sets the leader election Lease that this operator holds.
+    /// For an operator that acts as long as it holds this Lease.
     #[must_use]
     pub fn elected(self, lease: Option<Held>) -> Self {
         Self { witness: Witness::new(lease), ..self }
     }
 
-    /// Prepares the cluster for its engine: adopts orphaned objects, and restores or generates Secrets.
-    /// Returns `None` if the caller must wait for Kubernetes and retry.
+    /// Makes the cluster fit for an engine: adopts its orphans, and restores or generates its Secrets. Returns `None` if that
+    /// must wait a moment for Kubernetes.
     pub(crate) async fn prepared(
         mut self,
         object: &KvCluster,
@@ -237,8 +235,7 @@ impl KubernetesProvider {
         lock(&self.secrets).watch = watch;
         let orphans = self.inheritance.orphans(&cluster, &self.stores);
         let adopted = self.adopt(&cluster, &orphans).await;
-        // Only StatefulSets are important enough to delay the engine, and thus failover. The engine retries
-        // and reports the other objects.
+        // No other object is worth a cluster without failover. The engine tries those again, and reports them.
         if orphans.iter().any(|orphan| orphan.kind == build::Kind::StatefulSet) {
             return adopted.map(|()| None);
         }
@@ -253,13 +250,13 @@ impl KubernetesProvider {
         Ok(Some((self, identity)))
     }
 
-    /// Returns the current desired cluster.
+    /// The cluster as it is wanted now.
     #[must_use]
     pub fn cluster(&self) -> Arc<Cluster> {
         Arc::clone(&lock(&self.cluster))
     }
 
-    /// Replaces the desired cluster, but keeps `has_tls`, which the engine controls.
+    /// Replaces the wanted cluster. Whether its nodes start with TLS stays as the engine has said.
     pub fn set_cluster(&self, cluster: Cluster) {
         let mut current = lock(&self.cluster);
         let cluster = Cluster { has_tls: current.has_tls, ..cluster };
@@ -270,8 +267,8 @@ impl KubernetesProvider {
         self.renew_backup_work();
     }
 
-    /// Records restart requests, and checks the last-applied annotation from `kubectl apply` for keys without
-    /// a value, which are not visible anywhere else.
+    /// Takes note of the manifest that `kubectl apply` keeps in an annotation. Only there does a key without a value still show.
+    /// Also takes note of the requests for restarts.
     pub(crate) fn set_manifest(&self, object: &KvCluster) {
         lock(&self.orders).restarts = crate::lifecycle::Restarts::of(&object.metadata);
         let annotations = object.metadata.annotations.as_ref();
@@ -281,7 +278,7 @@ impl KubernetesProvider {
             manifest.map(|text| crate::crd::keys_without_value(text)).unwrap_or_default();
     }
 
-    /// Records the annotations that the engine reads. Returns whether they have changed.
+    /// Takes note of the annotations that the engine reads. Returns whether they have changed.
     pub(crate) fn set_annotations(&self, object: &KvCluster) -> bool {
         let now = own_annotations(&object.metadata);
         let have_changed = std::mem::replace(&mut *lock(&self.annotations), now.clone()) != now;
@@ -291,14 +288,14 @@ impl KubernetesProvider {
         have_changed
     }
 
-    /// Returns all DNS names and IP addresses that external clients may connect to.
+    /// All DNS names and IP addresses that clients outside the pods' network may dial.
     #[must_use]
     pub fn external_hosts(&self) -> BTreeSet<String> {
         Exposure::of(&self.cluster(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
     }
 }
 
-/// An error while reconciling a cluster on Kubernetes.
+/// Why a cluster on Kubernetes is not as wanted.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// An object could not be read or written.
@@ -313,7 +310,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the error is transient.
+    /// Whether the error will soon pass by itself.
     #[must_use]
     pub const fn is_in_passing(&self) -> bool {
         matches!(
@@ -473,7 +470,7 @@ impl Provider for KubernetesProvider {
     }
 }
 
-/// Formats an error. For API errors, returns only the server's message.
+/// The error as a text; of an answer of the API server, only the message.
 #[must_use]
 pub fn explain(error: &kube::Error) -> String {
     match error {

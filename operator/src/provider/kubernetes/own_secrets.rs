@@ -1,7 +1,7 @@
-//! Maintains a cluster's operator-generated Secrets: restores deleted ones, adopts orphans, and writes
+//! Keeps the Secrets that the operator makes for a cluster: restores deleted ones, adopts orphans, and writes
 //! `NAME-recovery` and `NAME-connection`.
 //!
-//! A metadata watch determines when the Secrets need to be read.
+//! A watch of their metadata says when to read them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,30 +28,29 @@ use crate::crd::PROXY_PASSWORD_KEY;
 use crate::provider::SecretValues;
 use crate::tls::{State, ca_secret, state_secret};
 
-/// Interval for re-reading the Secrets even if no change was observed. The role in older charts does not
-/// allow watching them.
+/// How often the Secrets are read although nothing is known to have changed. The role in an older chart permits no watch.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The provider's cached Secret state, apart from the passwords.
+/// What the provider remembers of its Secrets, beside the passwords.
 pub(super) struct OwnSecrets {
     pub watch: Option<SecretWatch>,
-    /// Hash of the `default` user's password that the nodes currently accept.
+    /// The hash of the password of the user `default` that the nodes accept.
     pub accepted: Option<String>,
-    /// Last known contents of the Secrets, keyed by name.
+    /// The last content of the Secrets, by name.
     copies: BTreeMap<String, SecretValues>,
-    /// Time of the last successful check, or `None` if a check is due.
+    /// When the Secrets were last found in order; `None` if they are due.
     checked: Option<Instant>,
-    /// The inputs at the last successful check.
+    /// What they were made from then.
     facts: Option<Facts>,
-    /// Number of Secret writes by the engine.
+    /// Counts the writes of the engine.
     writes: u64,
-    /// Restored Secrets that have not been reported yet.
+    /// Restored Secrets that users have not been told of.
     restored: Vec<Problem>,
-    /// Secrets that cannot be written because their names are taken.
+    /// The Secrets that are not written, since others have their names.
     taken: BTreeMap<String, Problem>,
 }
 
-/// Inputs that trigger a new check of the Secrets when they change.
+/// A change of any of these has the Secrets read again.
 #[derive(Debug, PartialEq)]
 struct Facts {
     cluster: Arc<Cluster>,
@@ -62,20 +61,20 @@ struct Facts {
     claims: Vec<OwnerReference>,
 }
 
-/// The result of looking up a Secret by name.
+/// What there is under the name of a Secret.
 enum Found {
     Nothing,
     Own(Secret),
-    /// The Secret belongs to someone else, or is left over from a deleted cluster.
+    /// It belongs to somebody else, or is left of a deleted cluster.
     Other(Secret),
 }
 
-/// The result of checking the Secrets that pods mount.
+/// What a check of the Secrets that pods need has found.
 struct Checked {
     recovery: Found,
-    /// The TLS state in effect.
+    /// The TLS state in force.
     tls: Option<SecretValues>,
-    /// Why the client or proxy password is missing. The operator can still manage the nodes without it.
+    /// Why the password of clients or proxies is missing. The operator can manage the nodes without it.
     missing: Option<SecretError>,
 }
 
@@ -93,13 +92,13 @@ impl OwnSecrets {
         }
     }
 
-    /// Records a Secret that the engine has written.
+    /// Takes in a Secret that the engine has written.
     pub fn wrote(&mut self, name: &str, values: &SecretValues) {
         self.copies.insert(name.to_owned(), values.clone());
         self.writes += 1;
     }
 
-    /// Returns the warnings to report to users.
+    /// What users are to be warned of.
     pub fn advice(&mut self) -> Vec<Problem> {
         self.restored.drain(..).chain(self.taken.values().cloned()).collect()
     }
@@ -115,14 +114,13 @@ impl Found {
 }
 
 impl KubernetesProvider {
-    /// Ensures that the Secrets required by the engine exist. Returns false if the KvCluster is being
-    /// deleted.
+    /// Makes sure that the Secrets exist that an engine needs. Returns false if the KvCluster is being deleted.
     pub(super) async fn prepare_secrets(&self, cluster: &Cluster) -> Result<bool, Error> {
         lock(&self.secrets).checked = None;
         Ok(self.check_mounted(cluster).await?.is_some())
     }
 
-    /// Reconciles all Secrets if a check is due.
+    /// Brings all Secrets in order, if that is due.
     pub(super) async fn keep_secrets(&self, cluster: &Arc<Cluster>, object: Object) {
         let facts = self.facts(cluster);
         let known = lock(&self.memory).passwords.clone();
@@ -182,7 +180,7 @@ impl KubernetesProvider {
         {
             self.write_own(cluster, &name, Found::Nothing, values, &[]).await?;
         }
-        // Also adopt orphans that the current spec does not use, so that they are deleted with the cluster.
+        // Orphans that the present spec does not use are to go with the cluster, too.
         let unused = [names::auth, names::proxy, state_secret, ca_secret].map(|name| name(&cluster.name));
         let watched = lock(&self.secrets).watch.as_ref().map(|watch| watch.of(&key(cluster)));
         for secret in watched.unwrap_or_default() {
@@ -242,7 +240,7 @@ impl KubernetesProvider {
         let tls = self.tls_state(cluster, &sets, &copy).await?;
         let known = Some(passwords.control).filter(|known| !known.is_empty());
         let known = known.or_else(|| copied(recovery::CONTROL));
-        // Only nodes that have started know this password, so generating a new one is safe if there are none.
+        // Only nodes that have started have this password, so without them a new one does no harm.
         let nodes = view::sighting(&self.stores, &cluster.namespace, own, &[]).nodes;
         let has_started = nodes.iter().any(|node| node.presence != Presence::Starting);
         let users = if has_started { sets.as_slice() } else { &[] };
@@ -255,8 +253,8 @@ impl KubernetesProvider {
         Ok(Some(Checked { recovery, tls, missing }))
     }
 
-    /// Returns the password in a Secret. A missing Secret is recreated with the `known` password, or with a
-    /// new one if none of `sets` mounts it. Returns `None` if the KvCluster is being deleted.
+    /// The password in a Secret. A missing Secret gets the `known` one, or a new one unless one of `sets` mounts it.
+    /// Returns `None` if the KvCluster is being deleted.
     async fn password(
         &self,
         cluster: &Cluster,
@@ -282,8 +280,8 @@ impl KubernetesProvider {
         }
     }
 
-    /// Returns the contents of the TLS state Secret, restoring it if it is missing. If pods mount it, it is
-    /// restored in full. Otherwise only the CA is restored, and the certificate and mode come from the spec.
+    /// The content of the Secret with the TLS state. Pods that mount it get it back as it was. Other clusters get only the CA,
+    /// and begin with the certificate and the mode of their spec.
     async fn tls_state(
         &self,
         cluster: &Cluster,
@@ -292,8 +290,7 @@ impl KubernetesProvider {
     ) -> Result<Option<SecretValues>, Error> {
         let name = state_secret(&cluster.name);
         let is_mounted = cluster.has_tls || sets.iter().any(|set| secrets::uses(set, &cluster.uid, &name));
-        // A previous cluster's CA must be in place before the engine needs one, even if TLS is only enabled
-        // later.
+        // The CA of a former cluster must be in place before the engine needs one, also if TLS is switched on later.
         let inherits = sets.is_empty() && matches!(State::of_secret(Some(recovery)), Ok(Some(_)));
         if !is_mounted && !inherits && cluster.spec.tls.is_none() {
             return Ok(None);
@@ -303,7 +300,7 @@ impl KubernetesProvider {
             Found::Own(secret) => return Ok(Some(values_of(secret))),
             Found::Other(secret) => match foreign(cluster, "Secret", &name, secret.owner_references()) {
                 left @ ApplyError::Leftover { .. } => return Err(left.into()),
-                // The engine reports this conflict.
+                // The engine reports it.
                 _ => return Ok(None),
             },
             Found::Nothing => {}
@@ -324,7 +321,7 @@ impl KubernetesProvider {
         let cluster = &*facts.cluster;
         let is_first = cluster.spec.tls.is_some() && self.stores.sets_of(&key(cluster)).is_empty();
         if tls.is_none() && (cluster.has_tls || is_first) {
-            // The certificates are about to be issued.
+            // The certificates are about to be made.
             return Ok(());
         }
         let password = match cluster.spec.password_secret() {
@@ -360,7 +357,7 @@ impl KubernetesProvider {
         Ok(Found::Own(secret))
     }
 
-    /// Reads a Secret that the operator derives entirely from other Secrets.
+    /// Reads a Secret whose whole content the operator derives from others.
     async fn find_generated(&self, cluster: &Cluster, name: &str) -> Result<Found, Error> {
         let Some(secret) = self.get(cluster, name).await? else { return Ok(Found::Nothing) };
         let is_own = is_owned(cluster, &secret.metadata)
@@ -375,7 +372,7 @@ impl KubernetesProvider {
         api.get_opt(name).await.map_err(|source| failed("get", "Secret", name, source))
     }
 
-    /// Whether a Secret can be adopted. Secrets that a user created or references in the spec never are.
+    /// A Secret that a user has made, or names in the spec, stays the user's.
     fn may_adopt(&self, cluster: &Cluster, meta: &ObjectMeta) -> bool {
         is_generated(meta)
             && self.inheritance.is_orphan(cluster, meta)
@@ -386,8 +383,7 @@ impl KubernetesProvider {
         lock(&self.secrets).copies.get(name).cloned()
     }
 
-    /// Writes `values` to a Secret owned by the KvCluster and `claims`. A Secret that belongs to someone else
-    /// is left unchanged.
+    /// Gives a Secret these values, and as owners the KvCluster and `claims`. Leaves somebody else's Secret alone.
     async fn write_own(
         &self,
         cluster: &Cluster,
@@ -405,8 +401,7 @@ impl KubernetesProvider {
             Found::Nothing => None,
             Found::Other(secret) if !is_left(&secret) => {
                 let message = format!(
-                    "Secret {name} does not belong to this cluster, so the operator cannot create its own \
-                     Secret with this name; rename the existing one"
+                    "Secret {name} belongs to somebody else, so the operator does not write its own of this name; rename it"
                 );
                 let mut secrets = lock(&self.secrets);
                 secrets.taken.insert(name.to_owned(), Problem { reason: "SecretNameTaken".into(), message });
@@ -432,8 +427,7 @@ impl KubernetesProvider {
         Ok(())
     }
 
-    /// Creates a Secret, or replaces `live`. Returns false if the KvCluster is being deleted or the write
-    /// conflicts.
+    /// Creates a Secret, or replaces `live`. Returns false if the KvCluster is being deleted, or somebody was faster.
     async fn put(
         &self,
         cluster: &Cluster,
@@ -465,7 +459,7 @@ impl KubernetesProvider {
                 self.metrics.wrote("Secret");
                 Ok(true)
             }
-            // The watch will report the concurrent change, which triggers another check.
+            // The watch shows that change, and the Secret is read again.
             Err(kube::Error::Api(status)) if status.code == 409 || (exists && status.code == 404) => {
                 Ok(false)
             }
@@ -475,7 +469,7 @@ impl KubernetesProvider {
 
     async fn note_restored(&self, cluster: &Cluster, name: &str) {
         if self.stores.sets_of(&key(cluster)).is_empty() {
-            let text = format!("Secret {name} was inherited from the previous cluster with this name");
+            let text = format!("Secret {name} is taken over from the former cluster of this name");
             self.tell(cluster, "SecretInherited", text).await;
         } else {
             let message = format!("Secret {name} was deleted; the operator has restored it");
@@ -488,7 +482,7 @@ fn key(cluster: &Cluster) -> Key {
     (cluster.namespace.clone(), cluster.name.clone())
 }
 
-/// Whether an operator generated the Secret.
+/// Whether an operator has made the Secret.
 fn is_generated(meta: &ObjectMeta) -> bool {
     meta.labels
         .as_ref()

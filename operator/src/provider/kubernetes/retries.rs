@@ -1,30 +1,28 @@
-//! Per-object backoff for writes. This module performs no I/O.
+//! Remembers failed writes for each object, and when to try again. Pure.
 //!
-//! An object that cannot be written must not delay the others or be retried in a tight loop. Successful
-//! writes are also tracked, so that a change is not repeated immediately if the watch lags or another writer
-//! keeps reverting it.
+//! An object that cannot be written must not delay the others, nor be tried without a pause. Successful writes are
+//! remembered as well: a change is not repeated at once if the watch is late, or if somebody else keeps undoing it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Initial backoff. It doubles with each further failure.
+/// How long an object is left alone after its first failure. Each further failure doubles the time.
 const FIRST: Duration = Duration::from_secs(1);
 
-/// Maximum backoff.
+/// The longest that an object is left alone.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// How long a change must persist to be considered settled. Tools that revert changes may take minutes to do
-/// so.
+/// For how long a written change must have stayed to count as settled. Tools that undo changes may take minutes for it.
 const SETTLED: Duration = Duration::from_secs(300);
 
-/// Number of times a change must be reverted before that is reported. A single revert may just be a user
-/// experimenting.
+/// How often the same change must have been undone before users are told. A single time may be a user who tries
+/// something.
 const CONTEST: u32 = 3;
 
 /// Kind and name of an object.
 pub type Object = (&'static str, String);
 
-/// Tracks failed and recent writes.
+/// The failed and the recent writes.
 #[derive(Debug)]
 pub struct Retries<E> {
     failed: BTreeMap<Object, Failed<E>>,
@@ -37,11 +35,11 @@ struct Written<E> {
     what: String,
     wait: Duration,
     not_before: Instant,
-    /// Whether the same change is needed again, or is not visible in the watch yet.
+    /// Whether the same change is needed again, or does not show yet.
     needed: bool,
-    /// Whether the written state has been observed.
+    /// Whether the object has been seen as it was written.
     stood: bool,
-    /// Number of times the same change has been reverted.
+    /// How often the same change was undone.
     undone: u32,
     /// The error to report if somebody keeps undoing the change.
     contest: Option<E>,
@@ -49,7 +47,7 @@ struct Written<E> {
 
 #[derive(Debug)]
 struct Failed<E> {
-    /// Digest of the change. A different change to the object can be tried immediately.
+    /// A digest of the change. Another change of the object may be tried at once.
     what: String,
     wait: Duration,
     not_before: Instant,
@@ -63,14 +61,14 @@ impl<E> Default for Retries<E> {
 }
 
 impl<E: Clone> Retries<E> {
-    /// Whether the change `what` may be applied to `object` now.
+    /// Whether the change `what` of an object may be tried now.
     pub fn may_try(&self, object: &Object, what: &str, now: Instant) -> bool {
         self.failed.get(object).is_none_or(|failed| failed.what != what || failed.not_before <= now)
             && self.written.get(object).is_none_or(|done| done.what != what || done.not_before <= now)
     }
 
-    /// Records a successful write. Repeating the same change is subject to exponential backoff. `contest` is
-    /// the error to report if the change keeps being reverted.
+    /// Takes in a successful write. If the same change is needed again, it is written after a pause, which doubles each
+    /// time. `contest` is the error to report if somebody keeps undoing the change.
     pub fn wrote(&mut self, object: Object, what: String, contest: Option<E>, now: Instant) {
         let before = self.written.get(&object).filter(|done| done.what == what);
         let wait = before.map_or(FIRST, |done| (done.wait * 2).min(LONGEST));
@@ -80,7 +78,7 @@ impl<E: Clone> Retries<E> {
         self.written.insert(object, done);
     }
 
-    /// Records the result of an attempt.
+    /// Takes in the result of an attempt.
     pub fn note(&mut self, object: Object, what: String, outcome: Result<(), E>, now: Instant) {
         let Err(error) = outcome else {
             self.failed.remove(&object);
@@ -91,7 +89,7 @@ impl<E: Clone> Retries<E> {
         self.failed.insert(object, Failed { what, wait, not_before: now + wait, error });
     }
 
-    /// Records which objects still need a change, and forgets those that have settled.
+    /// Takes in which objects need a change, and forgets those that have needed none for long.
     pub fn keep(&mut self, needed: impl Fn(&Object) -> bool, now: Instant) {
         self.failed.retain(|object, _| needed(object));
         self.written.retain(|object, done| {
@@ -101,14 +99,15 @@ impl<E: Clone> Retries<E> {
         });
     }
 
-    /// Returns the errors to report, sorted by object: failed writes, then changes that keep being reverted.
+    /// The failures to report, in order of the objects: changes that could not be written, and changes that somebody
+    /// keeps undoing.
     pub fn errors(&self, now: Instant) -> Vec<E> {
         let undone = |done: &&Written<E>| done.undone >= CONTEST && now < done.not_before + SETTLED;
         let contests = self.written.values().filter(undone).filter_map(|done| done.contest.clone());
         self.failed.values().map(|failed| failed.error.clone()).chain(contests).collect()
     }
 
-    /// Returns the time of the earliest pending retry.
+    /// When the next object may be tried again.
     pub fn next(&self) -> Option<Instant> {
         let written = self.written.values().filter(|done| done.needed).map(|done| done.not_before);
         self.failed.values().map(|failed| failed.not_before).chain(written).min()
@@ -151,7 +150,7 @@ mod tests {
             now += Duration::from_secs(seconds);
             assert!(retries.may_try(&object("a"), "same", now));
         }
-        retries.keep(|_| false, now); // the watch shows the write
+        retries.keep(|_| false, now); // it shows
         assert_eq!((retries.next(), retries.errors(now)), (None, vec![]));
     }
 
@@ -161,8 +160,8 @@ mod tests {
         let mut now = start;
         for (undone, told) in [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)] {
             retries.wrote(object("a"), "same".into(), Some("undone"), now);
-            retries.keep(|_| false, now); // the watch shows the write
-            retries.keep(|_| true, now); // and it is reverted immediately
+            retries.keep(|_| false, now); // it shows
+            retries.keep(|_| true, now); // and was undone at once
             assert_eq!(retries.errors(now).len(), told, "{undone}");
             assert!(!retries.may_try(&object("a"), "same", now));
             now = retries.next().unwrap();

@@ -1,48 +1,47 @@
-//! Port assignment for local nodes: the cluster's base port plus the node's index.
+//! The ports of local nodes: the cluster's base port plus the node's number.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 
-/// The default base port.
+/// The default of the base port.
 pub const DEFAULT_BASE: u16 = 7000;
 
-/// Offset of the announced cluster bus port from the data port, as in Redis Cluster.
+/// How far the announced port of the cluster bus lies above the data port, as in Redis Cluster.
 pub const BUS_OFFSET: u16 = 10_000;
 
-/// Offset of the health and metrics port from the data port. This also limits the number of nodes in a
-/// cluster.
+/// How far the port for health and metrics lies above the data port. This is also the most nodes that a cluster can
+/// have.
 pub const HEALTH_OFFSET: u16 = 1500;
 
-/// Offset of the Sentinel port from the data port.
+/// How far the port of the Sentinel protocol lies above the data port.
 pub const SENTINEL_OFFSET: u16 = 3000;
 
-/// Offset of the proxy port from the base port. It is above all ports that nodes listen on.
+/// How far the port of the proxy lies above the base port: beyond the ports that nodes listen on.
 pub const PROXY_OFFSET: u16 = SENTINEL_OFFSET + HEALTH_OFFSET;
 
-/// Offset of the `kv-backup` port from the base port. It follows the proxy's ports.
+/// How far the port of `kv-backup` lies above the base port: after those of the proxy.
 pub(super) const BACKUP_OFFSET: u16 = PROXY_OFFSET + 2;
 
 /// The ports of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// Port for clients, replication and control commands.
+    /// Port of clients, replication and control.
     pub data: u16,
-    /// The announced cluster bus port.
+    /// Port of the cluster bus that is announced.
     pub bus: u16,
-    /// HTTP port for health checks and metrics.
+    /// Port of health and metrics over HTTP.
     pub health: u16,
-    /// Port for the Sentinel protocol.
+    /// Port of the Sentinel protocol.
     pub sentinel: u16,
 }
 
-/// Why a node's ports are unavailable.
+/// Why a node cannot have its ports.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// The ports would exceed 65535.
     #[error(
-        "base port {base} leaves no port for node number {index}: each node also needs the ports \
-         {HEALTH_OFFSET}, {SENTINEL_OFFSET} and {BUS_OFFSET} above its own, and there can be at most \
-         {HEALTH_OFFSET} nodes; choose a lower --base-port"
+        "base port {base} leaves no port for node number {index}: a node needs its port and the ports {HEALTH_OFFSET}, \
+         {SENTINEL_OFFSET} and {BUS_OFFSET} above it, and there can be {HEALTH_OFFSET} nodes; choose a lower one with --base-port"
     )]
     OutOfRange {
         /// The base port.
@@ -52,8 +51,8 @@ pub enum PortError {
     },
     /// Another process uses the port.
     #[error(
-        "port {port} is in use by another process, or was used by a connection within the last minute; \
-         stop that process, wait, or choose other ports with --base-port"
+        "port {port} is in use by another process, or was by a connection within the last minute; stop that process, or wait, \
+         or choose other ports with --base-port"
     )]
     InUse {
         /// The port.
@@ -64,7 +63,7 @@ pub enum PortError {
     Unusable {
         /// The port.
         port: u16,
-        /// The underlying I/O error.
+        /// The system's error.
         source: io::Error,
     },
 }
@@ -84,10 +83,10 @@ impl Ports {
         }
     }
 
-    /// Checks that no other process is using these ports.
+    /// Checks that no other process uses these ports.
     ///
     /// # Errors
-    /// Reports the first port that cannot be used.
+    /// The first port that cannot be used.
     pub fn check_free(self) -> Result<(), PortError> {
         check_free(&[self.data, self.health, self.sentinel])
     }
@@ -96,24 +95,24 @@ impl Ports {
 /// The ports of the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProxyPorts {
-    /// Port for clients.
+    /// Port of clients.
     pub client: u16,
-    /// HTTP port for health checks and metrics.
+    /// Port of health and metrics over HTTP.
     pub health: u16,
 }
 
 impl ProxyPorts {
-    /// Returns the proxy ports for a base port. They are in range whenever the first node's ports are.
+    /// The ports for a base port. They exist whenever the first node's do.
     #[must_use]
     pub const fn of(base: u16) -> Self {
         let client = base.saturating_add(PROXY_OFFSET);
         Self { client, health: client.saturating_add(1) }
     }
 
-    /// Checks that no other process is using these ports.
+    /// Checks that no other process uses these ports.
     ///
     /// # Errors
-    /// Reports the first port that cannot be used.
+    /// The first port that cannot be used.
     pub fn check_free(self) -> Result<(), PortError> {
         check_free(&[self.client, self.health])
     }

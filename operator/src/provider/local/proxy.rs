@@ -1,6 +1,6 @@
-//! A local cluster's proxy: its process, ports and configuration. `keeper` supervises it.
+//! The proxy of a local cluster: its process, its ports and its configuration. `keeper` keeps it running.
 //!
-//! The cluster works without the proxy, so a proxy that cannot start only causes a warning.
+//! The cluster works without the proxy. So a proxy that cannot start is a warning, and no fault of the cluster.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -19,12 +19,10 @@ use crate::crd::PROXY_PASSWORD_KEY;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
 use crate::provider::{SightedProxies, SightedProxy};
 
-/// The Secret with the proxy's password. The name is invalid in Kubernetes, so it cannot collide with a
-/// user's Secret.
+/// The Secret with the proxy's password. Kubernetes allows no such name, so no Secret of a user has it.
 pub const SECRET: &str = "_proxy";
 
-/// How long the proxy may take to drain its clients. It is the only proxy, so new connections are refused
-/// during that time.
+/// How long the proxy may take to close its clients. It is the only one, so new clients are refused meanwhile.
 const DRAIN: Duration = Duration::from_secs(3);
 
 /// The name of a cluster's proxy.
@@ -61,20 +59,20 @@ fn files(layout: &Layout) -> Files {
     }
 }
 
-/// Returns the recorded proxy process, if it is still running.
+/// The process of the proxy according to its record.
 #[must_use]
 pub fn recorded(layout: &Layout) -> Option<Record> {
     files(layout).recorded()
 }
 
-/// Returns the running proxy process. Searches all processes if there is no record, which happens if `up` was
-/// killed before writing it or the directory was deleted.
+/// The running process of the proxy. Without a record, because `up` was killed too early or the folder was deleted, searches all
+/// processes.
 #[must_use]
 pub fn running(layout: &Layout) -> Option<Record> {
     files(layout).running()
 }
 
-/// Observes a cluster's proxy without supervising it.
+/// The proxy of a folder, without supervising it.
 #[must_use]
 pub fn sight(layout: &Layout, cluster: &str, base_port: u16) -> SightedProxies {
     let record = recorded(layout);
@@ -82,7 +80,7 @@ pub fn sight(layout: &Layout, cluster: &str, base_port: u16) -> SightedProxies {
     sighted(cluster, base_port, State { presence, record, problem: None })
 }
 
-/// Converts the process state to the observed proxy state.
+/// What is seen of the proxy in this state.
 pub(super) fn sighted(
     cluster: &str,
     base_port: u16,
@@ -105,7 +103,7 @@ pub(super) fn sighted(
     }
 }
 
-/// The [`Program`] implementation for the proxy.
+/// The proxy for its keeper.
 pub(super) struct ProxyProgram {
     pub cluster: String,
     pub layout: Layout,
@@ -145,7 +143,7 @@ impl Program for ProxyProgram {
     }
 }
 
-/// Renders the proxy's configuration, with `nodes` as seeds.
+/// The configuration of the proxy, with these nodes to ask first.
 fn config(
     layout: &Layout,
     launch: &Launch,
@@ -164,20 +162,20 @@ fn config(
     })
 }
 
-/// Returns a digest of the proxy's desired startup settings, or `None` if it should not run. The node list is
-/// excluded because a running proxy discovers nodes automatically.
+/// A digest of what the proxy is to be started with; `None` if none is wanted. The nodes are no part of it: a proxy that runs learns
+/// of them by itself.
 fn template(layout: &Layout, launch: &Launch, ports: ProxyPorts) -> Option<String> {
     let config = config(layout, launch, launch.proxy.as_ref()?, ports, Vec::new());
     Some(digest(format!("{config}{}", launch.restarted.as_deref().unwrap_or_default()).as_bytes()))
 }
 
-/// Whether the proxy is running with settings that differ from `launch`.
+/// Whether the proxy runs, and was started from other settings than these.
 pub(super) fn is_outdated(layout: &Layout, launch: &Launch, base_port: u16) -> bool {
     recorded(layout)
         .is_some_and(|record| record.template != template(layout, launch, ProxyPorts::of(base_port)))
 }
 
-/// Returns the same listen addresses that the nodes use, but with `port`.
+/// The addresses that the nodes listen on, with this port.
 fn addresses(bind: Option<IpAddr>, port: u16) -> Vec<String> {
     let ips = match bind {
         Some(IpAddr::V4(all)) if all.is_unspecified() => vec![all.into()],

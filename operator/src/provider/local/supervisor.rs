@@ -1,5 +1,5 @@
-//! Supervises one node's process, like a kubelet: adopts a running process or starts one, and restarts it
-//! when it exits.
+//! Keeps the process of one node running, as a kubelet does: takes over a running process, or starts one, and starts it
+//! again when it ends.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -20,43 +20,42 @@ use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
 use super::running;
 
-/// Interval between signals to a node that must stop immediately. The second signal makes it stop without
-/// waiting for a successor.
+/// How often a node that is to stop at once gets a signal. By the second one it stops without waiting for a successor.
 const INSIST: Duration = Duration::from_millis(100);
 
 /// How long a node may take to stop before it is killed.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Size in bytes above which a node's log is rotated.
+/// The length of a node's log, in bytes, from which it is shortened.
 pub(super) const LOG_MAX: u64 = 64 << 20;
 
 /// How often the length of the log is checked.
 pub(super) const LOG_LOOK: Duration = Duration::from_secs(60);
 
-/// Once a node has run for this long, its earlier crashes are no longer reported as a problem.
+/// After a node has run for this long, its earlier ends are no longer reported as a problem.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// An instruction to a supervisor.
+/// What a supervisor is to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Keep the process running.
     Run,
-    /// Stop the process because the node is being removed. A master first waits for a successor.
+    /// Stop the process, because the node leaves the cluster. A master first waits for a successor.
     Remove,
-    /// Stop the process immediately because the whole cluster is stopping.
+    /// Stop the process at once, because the whole cluster stops.
     Stop,
 }
 
-/// The observable state of a node's process.
+/// What others can see of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
-    /// Whether the process is running.
+    /// Whether the process runs.
     pub presence: Presence,
-    /// The record of the current or most recent process.
+    /// The record of the present process, or of the last one.
     pub record: Option<Record>,
-    /// Why the process is not running.
+    /// Why the process does not run.
     pub problem: Option<String>,
-    /// Whether the process was told to exit so that it can be replaced.
+    /// Whether the process was told to end so that a new one replaces it.
     pub renewed: bool,
 }
 
@@ -65,11 +64,11 @@ pub struct State {
 pub struct Incident {
     /// Index of the node's shard; `None` for the proxy and for `kv-backup`.
     pub shard: Option<u16>,
-    /// Whether the event is a warning.
+    /// Whether something is wrong.
     pub warning: bool,
-    /// Machine-readable reason, in CamelCase.
+    /// The reason for programs, one word in CamelCase.
     pub reason: &'static str,
-    /// Human-readable message.
+    /// The reason for people, a sentence.
     pub message: String,
 }
 
@@ -92,15 +91,15 @@ pub struct Supervisor {
     pub shard: u16,
     /// The node's ports.
     pub ports: Ports,
-    /// The cluster directory.
+    /// The cluster's folder.
     pub layout: Layout,
     /// The settings that nodes are started with.
     pub launch: watch::Receiver<Launch>,
-    /// The supervisor's current instruction.
+    /// What the supervisor is to do.
     pub order: watch::Receiver<Order>,
-    /// Notified when the node should restart with its data wiped.
+    /// Notified when the node is to start again without its files.
     pub wipe: Arc<Notify>,
-    /// The process state, shared with the provider.
+    /// The state of the process, for others to read.
     pub state: Arc<Mutex<State>>,
     /// Notified when the state has changed.
     pub wake: Arc<Notify>,
@@ -109,7 +108,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs until the supervisor is told to stop and the process has exited.
+    /// Returns after an order to stop, when the process has ended.
     pub async fn run(mut self) {
         let mut backoff = Backoff::default();
         let mut trouble = None;
@@ -120,8 +119,7 @@ impl Supervisor {
                 return;
             }
             let began = Instant::now();
-            // Try adopting again: if a previous `up` was killed while spawning the process, it may only be
-            // visible now.
+            // If an `up` was killed while it started a process, that process may appear only now.
             let how = match adopted.take().or_else(|| self.adopt()).map_or_else(|| self.start(), Ok) {
                 Ok(process) => self.attend(process, trouble.take()).await,
                 Err(error) => {
@@ -137,14 +135,14 @@ impl Supervisor {
             }
             let wait = backoff.after(began.elapsed());
             if began.elapsed() < STEADY && backoff.is_growing() {
-                let text = format!("{} keeps crashing: {how}", self.name);
+                let text = format!("{} ends again and again: {how}", self.name);
                 self.set(Presence::Exited, None, Some(text.clone()));
                 trouble = Some(text);
             }
             self.tell(
                 true,
                 "NodeExited",
-                format!("{} {how}; restarting it in {} s", self.name, wait.as_secs()),
+                format!("{} {how}; starting it again in {} s", self.name, wait.as_secs()),
             );
             tokio::select! {
                 () = sleep(wait) => {}
@@ -160,7 +158,7 @@ impl Supervisor {
         self.tell(
             false,
             "NodeTakenOver",
-            format!("{} is already running as process {}", self.name, process.record.pid),
+            format!("{} runs already, as process {}", self.name, process.record.pid),
         );
         Some(process)
     }
@@ -184,7 +182,7 @@ impl Supervisor {
         Ok(process)
     }
 
-    /// Waits for the process to exit, stopping it if instructed. Returns a description of the exit.
+    /// Waits until a process ends, and stops it if that is ordered. Returns how it ended.
     async fn attend(&mut self, mut process: Process, mut trouble: Option<String>) -> String {
         let log = self.layout.log(&self.name);
         let mut look = interval(LOG_LOOK);
@@ -215,20 +213,18 @@ impl Supervisor {
         how
     }
 
-    /// Deletes a stopped node's data. The directory is renamed first so that a node never starts with only
-    /// some of its files.
+    /// Deletes the files of a node that does not run. The folder is renamed first, so that no start finds a part of them.
     fn delete_files(&self) {
         let data = self.layout.data(&self.name);
         let old = data.with_extension("old");
-        // Remove leftovers from an `up` that was killed at this point.
+        // What an `up` left that was killed at this point.
         let _ = std::fs::remove_dir_all(&old);
         if let Err(error) = std::fs::rename(&data, &old).and_then(|()| std::fs::remove_dir_all(&old)) {
             self.tell(true, "RebuildFailed", format!("cannot delete {}: {error}", data.display()));
         }
     }
 
-    /// Returns and clears the flag that the process was stopped for replacement, in which case it restarts
-    /// immediately.
+    /// Whether the process was told to end so that a new one replaces it. Then the new one starts at once.
     fn is_renewed(&self) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut state.renewed)
@@ -247,12 +243,12 @@ impl Supervisor {
     }
 
     fn tell(&self, warning: bool, reason: &'static str, message: String) {
-        // The receiver is dropped when `up` exits.
+        // The receiver is gone when `up` ends.
         let _ = self.incidents.send(Incident { shard: Some(self.shard), warning, reason, message });
     }
 }
 
-/// Describes a process's exit, adding its last log line as the cause.
+/// How a process ended, and the last line of its log, which says why.
 pub(super) fn last_words(how: &str, log: &Path) -> String {
     const TAIL: i64 = 4096;
     const SHOWN: usize = 600;
@@ -277,7 +273,7 @@ pub(super) fn last_words(how: &str, log: &Path) -> String {
 }
 
 pub(super) async fn ordered_off(order: &mut watch::Receiver<Order>) {
-    // A dropped sender also means that the node is no longer needed.
+    // If the sender is gone, nobody wants the node any more.
     let _ = order.wait_for(|order| *order != Order::Run).await;
 }
 

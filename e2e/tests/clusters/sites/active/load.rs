@@ -1,8 +1,7 @@
-//! Random writes to several sites, through their proxies and a cluster client, and a model of the expected
-//! result.
+//! Random writes at several sites, through their proxies and as a cluster client, and what the sites must have afterwards.
 //!
-//! An *item* is a number that is added once, as a key or a collection element, and that any site may remove.
-//! Counters are only incremented. The `hot:*` keys receive all kinds of writes, and only need to converge.
+//! An *item* is a number that is added once, as a key or to a collection, and that any site may remove. Counters are only incremented.
+//! The keys `hot:*` get all kinds of writes, and need only become equal.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +15,7 @@ use super::*;
 /// Keys of each kind.
 const KEYS: u64 = 8;
 
-/// Maximum number of items.
+/// Beyond so many items none is added.
 const MOST_ITEMS: usize = 400;
 
 enum Client {
@@ -24,7 +23,7 @@ enum Client {
     Cluster(ClusterConnection),
 }
 
-/// The elements of each key, by name. A string has one element with an empty name.
+/// The elements of each key. That of a string is called "".
 type Data = BTreeMap<String, BTreeMap<String, String>>;
 
 pub struct Load {
@@ -33,16 +32,15 @@ pub struct Load {
     addresses: Vec<[String; 2]>,
     clients: BTreeMap<(usize, usize), Client>,
     next: u64,
-    /// Items that must exist. Those affected by a failed request are in `uncertain`.
+    /// The items that must be there, and those of which a request has failed.
     items: BTreeSet<u64>,
     uncertain: BTreeSet<u64>,
-    /// The minimum and maximum possible value of each counter.
+    /// The least and the most that each counter may have.
     counters: BTreeMap<String, (i64, i64)>,
     /// The requests that have failed, by site.
     pub failures: BTreeMap<usize, Vec<String>>,
     pub acknowledged: u64,
-    /// Set while masters are being killed. The cluster client retries a request whose reply was lost, so it
-    /// could run twice.
+    /// For while masters are killed: the cluster client sends a request again whose reply is lost, so it may run twice.
     pub has_only_proxies: bool,
 }
 
@@ -110,7 +108,7 @@ impl Load {
         reply
     }
 
-    /// Returns the reply, or `None` if the request failed with an unknown outcome.
+    /// The reply; `None` if the request has failed, and may have run all the same.
     async fn send(&mut self, site: usize, command: &Cmd) -> Option<redis::Value> {
         match self.ask(site, command).await {
             Err(error) if error.code() == Some("WRONGTYPE") => Some(redis::Value::Nil),
@@ -167,7 +165,7 @@ impl Load {
         }
     }
 
-    /// Sends `count` requests to these sites.
+    /// Sends so many requests to these sites.
     pub async fn write(&mut self, sites: &[usize], count: usize) {
         for _ in 0..count {
             let site = self.random.choice(sites).copied().unwrap();
@@ -175,7 +173,7 @@ impl Load {
         }
     }
 
-    /// Writes to these sites until `other` completes.
+    /// Writes at these sites until something else is done.
     pub async fn during<T>(&mut self, sites: &[usize], other: impl Future<Output = T>) -> T {
         let is_done = Cell::new(false);
         let write = async {
@@ -187,7 +185,7 @@ impl Load {
         tokio::join!(write, async { (other.await, is_done.set(true)).0 }).1
     }
 
-    /// Describes an anomaly in a site's data, if there is one.
+    /// What is wrong with the data of a site.
     fn fault(&self, data: &Data) -> Option<String> {
         let mut found = Vec::new();
         for (key, elements) in data.iter().filter(|(key, _)| key.starts_with("item:")) {
@@ -231,8 +229,7 @@ pub fn difference(one: &Data, other: &Data) -> Option<String> {
     Some(format!("the sites differ in {key}: {:?} and {:?}", one.get(key), other.get(key)))
 }
 
-/// Reads all of a site's data. List elements are named by index, and a TTL is represented as an extra
-/// element.
+/// All data of a site. The elements of a list are called by their index, and a time to live is one more.
 pub async fn read(proxy: &str) -> RedisResult<Data> {
     let mut line = connect(proxy).await?;
     let keys: Vec<String> = cmd("KEYS").arg("*").query_async(&mut line).await?;

@@ -1,5 +1,4 @@
-//! With a misconfigured spec, the site keeps serving, replicates nothing from a mismatched peer, and reports
-//! the cause in its condition.
+//! Mistakes in the spec: the site serves on, takes nothing from a peer that does not fit, and the condition names the cause.
 
 use super::*;
 use crate::sites::refusals::older_release;

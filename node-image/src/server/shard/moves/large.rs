@@ -1,4 +1,4 @@
-//! Sends a point-in-time view of a large value in parts, followed by the changes made since.
+//! Sends a large value in parts, as it was at one moment. The changes since then follow it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,17 +11,15 @@ use crate::keyspace::{At, Keyspace, Showing};
 use crate::persist::rdb::bloom_header;
 use crate::resp::encode;
 
-/// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
-/// ever emit their expiry notification.
+/// Finds keys that have expired, too. They are sent, because otherwise neither node might ever announce their end.
 pub(super) fn any_time(db: usize) -> At {
     At { db, now: 0 }
 }
 
-/// Bloom filters up to this size are sent whole, using a command that replicas running valkey-bloom also
-/// understand.
+/// A Bloom filter up to this size is sent whole, by a command that replicas with valkey-bloom know, too.
 const WHOLE_FILTER: usize = 1024 * 1024;
 
-/// A value becomes urgent once more than this many bytes of changes are queued behind it.
+/// If more bytes of changes than this wait for a value, it is hurried.
 const MANY_CHANGES: usize = 16 * 1024 * 1024;
 
 /// A value that is being sent.
@@ -38,13 +36,13 @@ pub(super) struct Large {
 /// The result of a step.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sent {
-    /// There is more to send.
+    /// More is to come.
     Part,
-    /// The target has the current value.
+    /// The target has the present value.
     All,
     /// The value was removed or replaced, so the key must be sent again.
     Lost,
-    /// Part of the value cannot be read from disk, so the migration must fail.
+    /// A part of the value cannot be read from the disk. The move must fail.
     Unreadable(Unreadable),
 }
 
@@ -57,15 +55,14 @@ enum Rest {
     Bloom { bloom: Bloom, done: usize },
 }
 
-/// Elements that the collection has emitted for sending. A write emits all the elements that it modifies,
-/// however many there are.
+/// The elements that a collection has shown. A write shows those that it changes, however many they are.
 #[derive(Debug)]
 struct Shown {
     elements: Elements<Box<[u8]>>,
     commands: Queue,
 }
 
-/// Complete commands waiting to be sent, in pieces of about [`PART`] bytes.
+/// Whole commands that wait to be sent, in pieces of about [`PART`] bytes.
 #[derive(Debug, Default)]
 struct Queue {
     pieces: VecDeque<Vec<u8>>,
@@ -85,7 +82,7 @@ impl Queue {
         }
     }
 
-    /// Moves the first piece to `out`. Returns whether the queue is now empty.
+    /// Appends the first piece. Returns whether the queue is empty now.
     fn pop(&mut self, out: &mut Vec<u8>) -> bool {
         let piece = self.pieces.pop_front().unwrap_or_default();
         self.bytes -= piece.len();
@@ -95,8 +92,7 @@ impl Queue {
 }
 
 impl Large {
-    /// Starts sending a key in parts. Returns `None` without appending anything if the key should be sent
-    /// whole.
+    /// Begins to send a key. Returns `None`, and appends nothing, if the key is to be sent whole.
     pub(super) fn begin(keyspace: &mut Keyspace, db: usize, key: &[u8], out: &mut Vec<u8>) -> Option<Self> {
         let entry = keyspace.peek(any_time(db), key).filter(|entry| !is_indivisible(entry))?;
         let expire_at = entry.expire_at;
@@ -129,18 +125,17 @@ impl Large {
         &self.key
     }
 
-    /// Queues a change that affects only this key until the value has been sent.
+    /// Keeps a change to this key alone until the value was sent.
     pub(super) fn keep(&mut self, args: &[&[u8]]) {
         self.changes.push(|out| encode(out, args));
     }
 
-    /// Size of the queued changes in bytes.
+    /// The bytes of the changes that were kept.
     pub(super) fn kept(&self) -> usize {
         self.changes.bytes
     }
 
-    /// Size in bytes of the elements waiting to be sent. A write adds the elements that it modifies or
-    /// removes.
+    /// The bytes of the elements that wait to be sent. A write adds those that it changes or removes.
     pub(super) fn copied(&self) -> usize {
         match &self.rest {
             Some(Rest::Elements { shown, .. }) => lock(shown).commands.bytes,
@@ -148,7 +143,7 @@ impl Large {
         }
     }
 
-    /// Whether delaying the next steps would let changes pile up.
+    /// Whether changes would pile up if the next steps waited.
     pub(super) fn is_urgent(&self) -> bool {
         self.rest.is_none() || self.kept() > MANY_CHANGES
     }
@@ -168,7 +163,7 @@ impl Large {
         }
     }
 
-    /// Frees this copy of the value in the background. If the key was deleted, it is the last copy.
+    /// Frees the copy of the value on another thread. It is the last one if the key was removed.
     pub(super) fn release(&mut self, keyspace: &mut Keyspace) {
         match self.rest.take() {
             Some(Rest::Stream { stream, .. }) => keyspace.release(stream.into()),
@@ -218,13 +213,13 @@ impl Rest {
     }
 }
 
-/// Part size for a string of `len` bytes. The target doubles a string's capacity as it grows, and this size
-/// leaves almost none of it unused.
+/// The size of the parts of a string of `len` bytes. The target doubles the room of a string that grows, and with such
+/// parts hardly any of it is left over.
 fn string_part(len: usize) -> usize {
     len.div_ceil(len.div_ceil(PART).next_power_of_two())
 }
 
-/// Only the data thread takes this lock. It exists so that a keyspace can be sent to another thread.
+/// Only the data thread uses it. The lock is there so that a keyspace can be handed to another thread.
 fn lock(shown: &Mutex<Shown>) -> MutexGuard<'_, Shown> {
     shown.lock().unwrap_or_else(PoisonError::into_inner)
 }

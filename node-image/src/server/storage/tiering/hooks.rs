@@ -1,4 +1,4 @@
-//! Connects the server to [`Tiering`]. These hooks do nothing when tiering is not in use.
+//! Where the server calls [`Tiering`], and what it does for it. Without tiering these calls have no effect.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::persist::aof::{ForeignValues, ValuesDir};
 use crate::server::{Blocked, ClientKey, Server};
 use crate::warning;
 
-/// How long a record must stay unreadable before a replica discards its data.
+/// For how long a record must be unreadable before a replica gives up its data.
 const LASTING: Duration = Duration::from_secs(3);
 
-/// Replication buffers may use the memory limit divided by this number.
+/// What replicas lack may take this part of the memory.
 const REPLICAS_PART: u64 = 4;
 
 /// Why `kv-tiering` cannot be changed.
@@ -31,11 +31,11 @@ pub(crate) enum TieringError {
     Open(#[from] OpenError),
     #[error(transparent)]
     Foreign(#[from] ForeignValues),
-    #[error("the dataset needs {data} bytes and does not fit in maxmemory: raise maxmemory or delete keys")]
+    #[error("the data take {data} bytes, and do not fit maxmemory: raise it, or delete keys")]
     TooLarge { data: u64 },
 }
 
-/// Startup and configuration.
+/// The start, and directives.
 impl Server {
     #[inline(always)]
     fn tiering(&self) -> Option<&Tiering> {
@@ -61,8 +61,7 @@ impl Server {
         ValuesDir::of(self.log.file().location())
     }
 
-    /// Opens the values directory at startup. The data files may reference values in it even if tiering is
-    /// off.
+    /// Opens the folder of values at the start. The files may name values in it even if tiering is off.
     pub(in crate::server) fn start_tiering(&mut self) -> Result<(), OpenError> {
         let is_on = self.config.settings.bool("kv-tiering");
         if is_on || self.values_dir().segments().next().is_some() {
@@ -79,7 +78,7 @@ impl Server {
         Tiering::open(&self.values_dir().path(), self.mailbox()).map(Box::new)
     }
 
-    /// Performs the fallible steps of changing `kv-tiering`.
+    /// Takes the steps of a change of `kv-tiering` that can fail.
     pub(crate) fn prepare_tiering(&mut self, wanted: &Settings) -> Result<(), TieringError> {
         let (data, max) =
             (self.counted_memory() + self.keyspace.cold().bytes as u64, wanted.number("maxmemory"));
@@ -101,7 +100,7 @@ impl Server {
     pub(in crate::server) fn retune_tiering(&mut self) {
         let Some(tiering) = &mut self.storage.tiering else { return };
         tiering.retune(&self.config.settings);
-        // A snapshot that started before the disk tier was attached cannot read cold values.
+        // A snapshot that began without the disk could not read from it.
         if let Some(tier) = self.tier().filter(|_| self.keyspace.tier().is_some() || !self.is_walking()) {
             self.keyspace.set_tier(tier);
         }
@@ -136,8 +135,7 @@ impl Server {
         waits
     }
 
-    /// Called immediately before a command handler. Only client commands can be rejected because their values
-    /// are too large.
+    /// Called directly before the handler of a command. Only a client's command is refused for the size of its values.
     #[inline(never)]
     pub(in crate::server) fn load_values(
         &mut self,
@@ -195,7 +193,7 @@ impl Server {
     }
 }
 
-/// Per-tick work, in execution order.
+/// The work of a tick, in its order.
 impl Server {
     pub(in crate::server) fn accept_fetched(&mut self) {
         self.with_tiering(Tiering::accept_fetched);
@@ -251,9 +249,9 @@ impl Server {
     }
 }
 
-/// Interaction with persistence and replication.
+/// What tiering needs of files and replication.
 impl Server {
-    /// Starts reclaiming disk space.
+    /// Begins the work that brings space back.
     fn tend_volume(&mut self) {
         let Some(look) = self.with_tiering(|tiering, node| tiering.look_at_volume(node)) else { return };
         if look.is_crowded {
@@ -270,16 +268,16 @@ impl Server {
     }
 
     fn give_up_snapshots(&mut self) {
-        const WHY: &str = "writes have filled the volume, and space cannot be reclaimed during a snapshot: expand the \
-             volume";
+        const WHY: &str =
+            "writes have filled the volume, where no space comes back during a snapshot: grow it";
         self.give_up_reader_snapshot(WHY);
         if self.storage.persistence().walking() {
-            warning!("The snapshot will be retried later: {WHY}");
+            warning!("The snapshot begins again later: {WHY}");
             self.postpone_bgsave();
         }
     }
 
-    /// Triggers a full resync if this replica has an unreadable value.
+    /// Has a replica with an unreadable value ask for a full synchronisation.
     fn replace_damaged_data(&mut self) {
         if let Some(why) = self.tiering().and_then(|tiering| tiering.damage(LASTING))
             && let Some(parent) = self.replication.link().and_then(|link| link.client())
@@ -290,16 +288,14 @@ impl Server {
         }
     }
 
-    /// Deletes the AOF and frees its cold values, to make space for the upstream's data.
+    /// Deletes the append-only file, so that its values make room for a parent's.
     pub(in crate::server) fn discard_files(&mut self) {
-        warning!(
-            "The volume cannot hold both the upstream's data and the old data: deleting the old data first"
-        );
+        warning!("The volume has no room for the parent's data beside the old ones: these are deleted first");
         self.close_aof();
         let values = self.values_dir();
         values.release(); // first, so that a crash does not leave segments whose owner is missing
         let (dir, temp) = (self.log.file().location().dir(), values.path().join("temp-discarded"));
-        let _ = std::fs::remove_dir_all(&temp); // usually does not exist
+        let _ = std::fs::remove_dir_all(&temp); // there seldom is one
         let moved =
             std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&self.config.dir()));
         if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
@@ -311,7 +307,7 @@ impl Server {
     }
 }
 
-/// Queries for the rest of the server.
+/// What other parts ask.
 impl Server {
     /// Whether the node has, or may have, values on disk.
     #[inline(always)]
@@ -354,42 +350,40 @@ impl Server {
         tiering.awaits_disk(self.memory_limit(), self.log.file(), self.storage.persistence())
     }
 
-    /// Whether garbage collection needs all of the volume's free space.
+    /// Whether the volume needs all its free space to get rid of garbage.
     pub(in crate::server) fn is_volume_crowded(&self) -> bool {
         self.tiering().is_some_and(|tiering| tiering.room.is_crowded)
     }
 
-    /// Whether reading from the replication and slot migration streams is paused. A role change still drains
-    /// them.
+    /// Whether the streams of the parent and of slot moves are left in their sockets. A change of role still reads them.
     #[inline]
     pub(in crate::server) fn throttles_streams(&self) -> bool {
         self.tiering().is_some_and(|tiering| tiering.throttles_streams)
     }
 
-    /// How many bytes a replica may lag, regardless of its output buffer limit. Writes are throttled before
-    /// this is reached, so that a long resync can finish.
+    /// What a replica may lack whatever its output limit says. Writes wait before that, so that a long synchronisation can end.
     pub(in crate::server) fn room_for_replicas(&self) -> u64 {
         if self.spills() { self.memory_limit().map_or(0, |limit| limit / (REPLICAS_PART - 1)) } else { 0 }
     }
 
-    /// Whether replication buffers have displaced enough values to count as memory pressure.
+    /// Whether so many values have left memory for the buffers of replicas that memory counts as short.
     pub(in crate::server) fn do_replicas_displace_values(&self) -> bool {
         self.spills()
             && self.memory_limit().is_some_and(|limit| self.memory_for_replicas() > limit / REPLICAS_PART)
     }
 
-    /// The error that currently prevents spilling, if any.
+    /// Why the disk takes no values at present.
     #[inline]
     pub(in crate::server) fn tiering_write_error(&self) -> Option<&str> {
         self.tiering()?.room.write_error.as_deref()
     }
 
-    /// The damage that makes this node unfit to be a master, even though it still accepts writes.
+    /// Why this node should not be a master, though it takes writes.
     pub(in crate::server) fn tiering_damage(&self) -> Option<String> {
         self.tiering()?.damage(Duration::ZERO)
     }
 
-    /// The node's data capacity in bytes, or 0 if unlimited.
+    /// The bytes of data that the node can hold; 0 for no limit.
     pub(in crate::server) fn capacity(&self) -> u64 {
         let tiering = self.tiering().filter(|tiering| tiering.is_on && self.tunables.maxmemory > 0);
         self.tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)

@@ -1,26 +1,24 @@
-//! Generates long replies from chunked collections incrementally, as the client reads them. Other clients are
-//! served in the meantime.
+//! Makes the replies with many elements of a collection in parts while their clients take them. Other clients go on meanwhile.
 
 use std::time::{Duration, Instant};
 
-use kv_data::command::{CommandResult, LongReply};
+use kv_data::command::LongReply;
 
 use super::{Node, Tiering};
-use crate::memory::budget;
+use crate::keyspace::tier::Unreadable;
 use crate::resp::Reply;
 use crate::server::{Client, ClientKey, Clients, Kind};
 
-/// Maximum number of bytes to buffer ahead for a client.
+/// How many bytes may wait for a client.
 const AHEAD: usize = 128 * 1024;
-/// Time slice per reply and tick.
+/// For how long one reply is continued in a tick.
 const SLICE: Duration = Duration::from_micros(300);
 
-/// A client that reads nothing for this long is disconnected, because its copy of the collection pins old
-/// chunks.
+/// A client that takes nothing for so long is closed. Its copy of the collection keeps old parts alive.
 const STALLED: Duration = Duration::from_secs(300);
 
 impl Client {
-    /// Whether the client has an unfinished reply and buffer space for more of it.
+    /// Whether it lacks a part of a reply, and has room for that.
     fn takes_more(&self) -> bool {
         let is_held = self.held.as_ref().is_some_and(|held| held.waits());
         self.rest.is_some() && self.pending() < AHEAD && !is_held && !self.doomed
@@ -28,23 +26,21 @@ impl Client {
 }
 
 impl Tiering {
-    /// Takes over generating the rest of a client's reply.
+    /// Takes the rest of the reply to a client's command.
     ///
     /// # Errors
-    /// Fails if the reply must be generated immediately and a chunk cannot be read.
+    /// If it is made at once, and a part cannot be read.
     pub(super) fn continue_reply(
         &mut self,
         node: &mut Node<'_>,
         key: ClientKey,
         rest: Box<LongReply>,
-    ) -> CommandResult {
+    ) -> Result<(), Unreadable> {
         let client = node.clients.get_mut(key).filter(|client| !client.replies.are_muted());
         let Some(client) = client else { return Ok(()) };
-        // Transactions and scripts need the whole reply now, and messages must not be interleaved with it.
+        // Transactions and scripts need the whole reply now, and messages must not come in between.
         if client.session.is_some() || !matches!(client.kind, Kind::Normal) {
-            let mut reply = client.reply(node.tunables).budgeted(budget::check_in_transaction, true);
-            rest.finish(&mut reply).inspect_err(|error| self.counts.note_error(error))?;
-            return Ok(reply.status()?);
+            return rest.finish(&mut client.reply(node.tunables));
         }
         client.rest = Some(rest);
         self.long_replies.push(key);
@@ -55,8 +51,7 @@ impl Tiering {
         self.long_replies.iter().any(|key| clients.get(*key).is_some_and(Client::takes_more))
     }
 
-    /// Runs one time slice for each unfinished reply. Returns the stalled clients, which should be
-    /// disconnected.
+    /// The work of one tick. Returns the clients that take nothing, and are to be closed.
     pub(super) fn continue_replies(&mut self, node: &mut Node<'_>) -> Vec<ClientKey> {
         self.long_replies.retain(|key| node.clients.get(*key).is_some_and(|client| client.rest.is_some()));
         let mut stalled = Vec::new();
@@ -91,12 +86,12 @@ impl Tiering {
             }
         }
         if let Err(error) = &outcome {
-            // The reply header announced more elements, so the connection is no longer usable.
+            // The head has promised more elements, so the connection is of no further use.
             Reply::new(&mut client.output, client.protocol).error(format!("ERR {error}"));
             client.closing = true;
             self.counts.note_error(error);
         }
-        // Any wait for replication already applies to the start of the reply.
+        // The head of the reply waits for other nodes, if anything must.
         client.note_plain(start);
         client.active = node.clock.instant;
         node.clients.queue_write(key);

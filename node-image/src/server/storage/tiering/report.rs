@@ -1,4 +1,4 @@
-//! Tiering statistics for `INFO`, metrics and the operator.
+//! What `INFO`, the metrics and the operator learn of the values on disk.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -16,10 +16,9 @@ pub(super) struct Counts {
     hits: u64,
     blocking_reads: u64,
     read_errors: u64,
-    /// Values prefetched for commands that have not run yet. Those commands will find the values in memory,
-    /// but must not count as hits.
+    /// Values that were read for commands which have not run yet. These will find them in memory, but have no hit.
     unclaimed: u64,
-    /// Value of [`Parts::blocking_reads`] before the current command.
+    /// [`Parts::blocking_reads`] before the present command.
     part_reads: u64,
     last_error: String,
     pub(super) compacted: u64,
@@ -31,7 +30,7 @@ impl Counts {
         self.unclaimed += 1;
     }
 
-    /// Counts the outcome of loading a value for a command. Returns whether it was a hit.
+    /// Counts what a command has found of a value. Returns whether it is a hit.
     pub(super) fn note_load(&mut self, outcome: &Result<Option<bool>, Unreadable>) -> bool {
         let hits = self.hits;
         match outcome {
@@ -55,14 +54,14 @@ impl Counts {
         self.part_reads = parts.blocking_reads();
     }
 
-    /// Counts the chunks that a command read synchronously.
+    /// Counts the parts that a command has read by itself.
     pub(super) fn end_command(&mut self, parts: &Parts) {
         let reads = parts.blocking_reads() - self.part_reads;
         (self.reads, self.blocking_reads) = (self.reads + reads, self.blocking_reads + reads);
     }
 }
 
-/// A statistic: `INFO` field name, metric name, metric help text and value.
+/// A figure: its field in `INFO`, its metric, the metric's help, and its value.
 type Figure = (&'static str, &'static str, &'static str, u64);
 
 impl Tiering {
@@ -82,46 +81,46 @@ impl Tiering {
             (
                 "keys_in_parts",
                 "kv_tiering_keys_in_parts",
-                "Collections stored in chunks.",
+                "Collections that are kept in parts.",
                 keyspace.cold().in_parts as u64,
             ),
             ("cold_bytes", "kv_tiering_cold_bytes", "Bytes of the live values on disk.", space.live),
             (
                 "disk_bytes",
                 "kv_tiering_disk_bytes",
-                "Size of the segment files, including garbage.",
+                "Bytes of the segments, with their garbage.",
                 space.files,
             ),
             (
                 "disk_limit_bytes",
                 "kv_tiering_disk_limit_bytes",
-                "Maximum size of the live values on disk.",
+                "The most bytes of live values on disk.",
                 self.room.disk_limit,
             ),
             (
                 "waiting_clients",
                 "kv_tiering_waiting_clients",
-                "Clients waiting for a value to be read from disk.",
+                "Clients that wait for a value.",
                 waiting as u64,
             ),
             (
                 "pending_bytes",
                 "kv_tiering_pending_bytes",
-                "Bytes in memory waiting to be written to disk.",
+                "Bytes that wait in memory for the disk.",
                 self.store.live_and_pending().1,
             ),
             (
                 "delayed_write_rate",
                 "kv_tiering_delayed_write_rate",
-                "Write rate limit in bytes per second while compaction catches up; 0 if not throttled.",
+                "The bytes in a second to which writes are slowed for compaction; 0 if they are not.",
                 self.slowdown.rate.unwrap_or(0),
             ),
-            ("reads", "kv_tiering_reads_total", "Values read from disk for commands.", counts.reads),
+            ("reads", "kv_tiering_reads_total", "Values that commands needed from the disk.", counts.reads),
             ("hits", "kv_tiering_hits_total", "Values that commands found in memory.", counts.hits),
             (
                 "blocking_reads",
                 "kv_tiering_blocking_reads_total",
-                "Disk reads that blocked all clients.",
+                "Reads for which all clients waited.",
                 counts.blocking_reads,
             ),
             (
@@ -145,7 +144,7 @@ impl Tiering {
         ]
     }
 
-    /// Writes the fields of `INFO tiering`.
+    /// Writes lines of `INFO tiering`.
     pub(super) fn describe(&self, keyspace: &Keyspace, clients: &Clients, text: &mut String) {
         for (name, .., value) in self.figures(keyspace, clients) {
             let _ = write!(text, "tiering_{name}:{value}\r\n");
@@ -160,7 +159,7 @@ impl Tiering {
         })
     }
 
-    /// Returns an error message if a value has been unreadable for at least `least`.
+    /// What is wrong, if a value has been unreadable for at least this time.
     pub(super) fn damage(&self, least: Duration) -> Option<String> {
         let (why, _) = self.store.damage().filter(|(_, age)| *age >= least)?;
         Some(format!("A value cannot be read from the disk: {why}"))

@@ -1,7 +1,7 @@
-//! Builds a cluster's desired Kubernetes objects. The code is pure and infallible.
+//! Makes the wanted Kubernetes objects of a cluster. Pure, and cannot fail.
 //!
-//! Objects are built as JSON, the form in which they are compared and applied. A test deserializes each one
-//! into its API type to catch misspelled fields.
+//! The objects are JSON, which is what is compared and applied. A test reads each through the API's own types, so no
+//! field is misspelt.
 
 use k8s_openapi::api::core::v1::ServiceSpec;
 use kv_core::plan::Workload;
@@ -20,7 +20,7 @@ mod proxy;
 #[cfg(test)]
 mod tests;
 
-/// The inputs for building a cluster's objects.
+/// Everything that the objects of a cluster are made from.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
     /// Name of the KvCluster.
@@ -29,17 +29,16 @@ pub struct Cluster {
     pub namespace: String,
     /// UID of the KvCluster.
     pub uid: String,
-    /// The last valid spec.
+    /// Its last valid spec.
     pub spec: KvClusterSpec,
-    /// The node image from the spec, or the operator's default.
+    /// The image of the nodes: that of the spec, or the operator's default.
     pub image: String,
     /// Whether shard 0 serves all slots, so that clients may use the cluster as a single server; `None` if that is not
     /// known.
     pub is_whole: Option<bool>,
-    /// Whether a LimitRange in the namespace sets defaults for containers without requests and limits.
+    /// Whether a LimitRange of the namespace has defaults for containers without requests and limits.
     pub is_limited: bool,
-    /// Whether nodes start with TLS. Follows `spec.tls` as soon as new nodes would be able to talk to the
-    /// running ones.
+    /// Whether nodes start with TLS. This follows `spec.tls` as soon as such nodes can talk to the running ones.
     pub has_tls: bool,
 }
 
@@ -52,7 +51,7 @@ pub enum Kind {
     Service,
     /// The nodes of a shard.
     StatefulSet,
-    /// Limits how many of a shard's nodes can be evicted.
+    /// How many nodes of a shard an eviction may take.
     PodDisruptionBudget,
     /// Who may connect to the nodes.
     NetworkPolicy,
@@ -86,7 +85,7 @@ impl Kind {
     }
 }
 
-/// The PVC template of an existing StatefulSet, which is immutable.
+/// From what an existing StatefulSet makes volumes. Kubernetes does not allow to change it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClaimTemplate {
     /// Size of the volumes.
@@ -95,7 +94,7 @@ pub struct ClaimTemplate {
     pub metadata: Value,
 }
 
-/// A desired object.
+/// A wanted object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Built {
     /// Kind of the object.
@@ -107,7 +106,7 @@ pub struct Built {
 }
 
 impl Cluster {
-    /// Returns the volume spec for each node, or `None` for an in-memory cluster.
+    /// The volume that each node is to have; `None` for memory only.
     #[must_use]
     pub fn volume(&self) -> Option<&Volume> {
         self.spec.storage.as_ref().and_then(|storage| storage.volume.as_ref())
@@ -126,9 +125,8 @@ impl Cluster {
         })
     }
 
-    /// Builds all objects except Secrets and the `kv-backup` objects, in creation order. `claims` returns a
-    /// shard's PVC template if its StatefulSet exists. The NetworkPolicies allow operators from any
-    /// namespace.
+    /// All objects except the Secrets and those of `kv-backup`, in the order in which they are created. `claims` returns the claim template of a
+    /// shard whose StatefulSet exists. The NetworkPolicies let in the operators of every namespace.
     #[must_use]
     pub fn objects(
         &self,
@@ -138,8 +136,8 @@ impl Cluster {
         self.objects_for(None, None, workloads, claims)
     }
 
-    /// Like [`Self::objects`], but NetworkPolicies only allow operators from `operator_namespace`, and the
-    /// `kv-backup` objects are included if there is work for it.
+    /// Like [`Self::objects`], with NetworkPolicies that let in only the operators of this namespace, and with the objects of
+    /// `kv-backup` if it has work.
     pub(crate) fn objects_for(
         &self,
         operator_namespace: Option<&str>,
@@ -198,8 +196,8 @@ impl Cluster {
         built
     }
 
-    /// Renders the node configuration file. Directives that can be changed at runtime are omitted and sent to
-    /// the nodes instead, so that removing one from the spec restores its default.
+    /// The configuration file of every node. It lacks the directives that a running node can change: they are sent to
+    /// the nodes, so that removing one from the spec restores its default.
     fn node_conf(&self) -> String {
         let appendonly = if self.volume().is_some() { "yes" } else { "no" };
         let mut lines = vec![
@@ -213,7 +211,7 @@ impl Cluster {
         lines.join("\n")
     }
 
-    /// Returns the spec's directives that only take effect at startup, one per line.
+    /// The directives of the spec that take effect only when a node starts, one on each line.
     fn fixed_directives(&self) -> impl Iterator<Item = String> {
         use kv_core::directive::is_fixed;
         let fixed = self.spec.config.iter().filter(|(name, _)| is_fixed(name));
@@ -246,8 +244,8 @@ impl Cluster {
         built
     }
 
-    /// Builds a Service that selects nodes by role, for non-cluster-aware clients. It only selects shard 0,
-    /// because a second shard may exist that owns no slots yet.
+    /// The Service of the nodes with a role, for clients that do not know Redis Cluster. It selects only shard 0: a
+    /// second shard may exist that serves nothing yet.
     fn service_of(&self, name: String, role: &str, template: Option<&ServiceTemplate>) -> Built {
         let mut selector = names::selector(&self.name, Some(0));
         names::merge(&mut selector, json!({ names::ROLE: role }));
@@ -257,7 +255,7 @@ impl Cluster {
     fn nodes_service(&self) -> Built {
         let extra = json!({
             "clusterIP": "None",
-            // Nodes must be able to find each other in order to become ready.
+            // Nodes must find each other before they are ready, or they never become so.
             "publishNotReadyAddresses": true,
             "selector": names::selector(&self.name, None),
         });
@@ -266,14 +264,12 @@ impl Cluster {
 
     fn disruption_budget(&self, shard: u16) -> Built {
         let selector = names::selector(&self.name, Some(shard));
-        // Block eviction of the only in-memory copy until another node has taken over the data or a user
-        // deletes the pod.
+        // The only copy of data in memory waits until another node has taken it over, or a user deletes it.
         let alone = self.spec.replicas_per_shard == 0 && self.volume().is_none();
         let mut spec = if alone { json!({ "minAvailable": 1 }) } else { json!({ "maxUnavailable": 1 }) };
         names::merge(&mut spec, json!({ "selector": { "matchLabels": selector } }));
         if self.volume().is_some() {
-            // An unready shard must not block a drain. This is only safe with volumes: otherwise the pod may
-            // hold the last copy.
+            // A shard that does not get ready must not keep a machine from being drained. What is in memory only may be the last copy.
             names::merge(&mut spec, json!({ "unhealthyPodEvictionPolicy": "AlwaysAllow" }));
         }
         let name = names::shard(&self.name, shard);
@@ -286,8 +282,7 @@ impl Cluster {
             "replicas": nodes,
             "serviceName": names::nodes(&self.name),
             "podManagementPolicy": "Parallel",
-            // Unlike the StatefulSet controller, the operator switches masters over before replacing pods one
-            // at a time.
+            // The operator replaces pods one at a time, and has masters switch over before. A StatefulSet would not.
             "updateStrategy": { "type": "OnDelete" },
             "revisionHistoryLimit": 2,
             "selector": { "matchLabels": names::selector(&self.name, Some(shard)) },
@@ -328,7 +323,7 @@ impl Cluster {
     }
 }
 
-/// Builds Service ports that target the named container ports.
+/// The ports of a Service, which lead to the container's ports of these names.
 fn service_ports([data, sentinel]: [&str; 2]) -> Value {
     json!([
         service_port("client", names::CLIENT_PORT, data),

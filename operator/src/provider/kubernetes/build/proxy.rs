@@ -1,8 +1,7 @@
-//! Builds the objects for `spec.proxy`.
+//! The objects of `spec.proxy`.
 //!
-//! Proxy pods do not have the cluster label, which Services, disruption budgets and watches use to select
-//! nodes. Each pod mounts its configuration from an annotation. A configuration change therefore triggers a
-//! rollout, and a pod that restarts during the rollout keeps its own configuration.
+//! The pods lack the label of the cluster, by which Services, budgets and watches select the nodes. Their configuration is an annotation,
+//! which each pod mounts as a file: a change of it rolls out, and a pod that restarts meanwhile still finds its own.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,24 +16,21 @@ use crate::provider::kubernetes::machines::ZONE;
 use crate::provider::kubernetes::names;
 use crate::provider::proxy::{ProxyPlace, ProxySettings};
 
-/// The directory for all files that a proxy reads, followed by the paths within it.
+/// The folder of everything that a proxy reads, and the files within it.
 const FOLDER: &str = "/etc/kv";
 const CONFIG_FILE: &str = "proxy.json";
 const PASSWORD_FILE: &str = "login/password";
 
-/// How long a proxy keeps accepting clients after SIGTERM. Its removal from the Service takes a moment to
-/// propagate.
+/// How long a proxy takes new clients after SIGTERM. Machines take a moment to learn that it has left the Service.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Margin added to the maximum request wait. The sum limits how long a proxy drains its clients, and how long
-/// it stays ready without a master.
+/// How much longer than the longest wait of a request a proxy may take to close its clients, or stay ready without a master.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Time allowed for a proxy to exit after draining its clients.
+/// How long a proxy may take to end after it has closed its clients.
 const EXIT: Duration = Duration::from_secs(5);
 
-/// Fields of `spec.podTemplate.spec` that also apply to proxies and `kv-backup`: those for placement and
-/// identity.
+/// The fields of `spec.podTemplate.spec` that hold for proxies and `kv-backup`, too: where pods may run, and as whom.
 const SHARED: [&str; 11] = [
     "dnsConfig",
     "dnsPolicy",
@@ -50,15 +46,14 @@ const SHARED: [&str; 11] = [
 ];
 
 impl Cluster {
-    /// Builds the proxy objects, in creation order. Empty if `spec.proxy` is unset.
+    /// The objects of the proxies, in the order in which they are created; none without `spec.proxy`.
     pub(super) fn proxy_objects(&self, operator_namespace: Option<&str>) -> Vec<Built> {
         let Some(proxy) = &self.spec.proxy else { return Vec::new() };
         let (name, selector) = (names::proxy(&self.name), names::proxy_selector(&self.name));
         let object = |kind, spec: Value| self.finish(kind, name.clone(), None, json!({ "spec": spec }));
         let service =
             json!({ "selector": selector, "ports": [service_port("client", names::CLIENT_PORT, "client")] });
-        // The operator connects to each proxy directly, even unready ones. Istio sidecars only learn pod
-        // addresses from headless Services.
+        // The operator dials each proxy, also one that is not ready. Istio's sidecars know a pod's address only by a headless Service.
         let mut headless = service.clone();
         names::merge(&mut headless, json!({ "clusterIP": "None", "publishNotReadyAddresses": true }));
         let mut objects = vec![
@@ -88,14 +83,12 @@ impl Cluster {
     fn proxy_template(&self, proxy: &Proxy) -> Value {
         let settings = ProxySettings::of(&self.spec, proxy);
         let patience = settings.max_wait + MARGIN;
-        // Use anti-affinity, because with topology spread constraints the scheduler does not score Kubernetes
-        // nodes that lack one of the topology labels.
+        // No spread constraints: for them the scheduler scores no machine that lacks one of their labels.
         let apart = ["kubernetes.io/hostname", ZONE].map(|key| {
             json!({ "weight": 100, "podAffinityTerm": {
                 "topologyKey": key,
                 "labelSelector": { "matchLabels": names::proxy_selector(&self.name) },
-                // Ignore old pods during a rollout, or they would crowd their replacements onto the other
-                // Kubernetes nodes.
+                // Pods that an update is about to remove would push their successors onto the other machines.
                 "matchLabelKeys": [names::TEMPLATE_HASH],
             } })
         });
@@ -150,8 +143,7 @@ impl Cluster {
                 { "name": "client", "containerPort": names::CLIENT_PORT, "protocol": "TCP" },
                 { "name": "metrics", "containerPort": names::HEALTH_PORT, "protocol": "TCP" },
             ],
-            // With one shard, all proxies lose the master at the same time, so they must stay in the Service
-            // for longer than a failover takes.
+            // All proxies miss the only master at the same time, so they must stay in the Service for longer than a failover takes.
             "readinessProbe": {
                 "httpGet": { "path": "/readyz", "port": "metrics" },
                 "periodSeconds": 1,
@@ -187,8 +179,7 @@ impl Cluster {
     }
 }
 
-/// Returns the part of `spec.podTemplate.spec` that also applies to proxies and `kv-backup`. Pod affinities
-/// apply only to KV nodes.
+/// The part of `spec.podTemplate.spec` that holds for proxies and `kv-backup`, too. Affinities to pods are about the nodes.
 pub(super) fn shared(spec: &Map<String, Value>) -> Map<String, Value> {
     let mut shared = spec.clone();
     shared.retain(|name, _| SHARED.contains(&name.as_str()));

@@ -1,4 +1,4 @@
-//! Tests for in-place updates of labels and annotations on pods and PVCs.
+//! Labels and annotations that pods and volumes get while they are in use.
 
 use super::*;
 use crate::crd::Metadata;

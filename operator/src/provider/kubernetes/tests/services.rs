@@ -1,10 +1,9 @@
-//! Tests for the Services used by non-cluster-aware clients.
+//! Services for clients that do not know Redis Cluster.
 
 use super::*;
 use crate::crd::KvCluster;
 
-/// Returns the `is_whole` value that `Cluster::of` derives from the spec's shard count and the status's
-/// slots.
+/// What `Cluster::of` concludes from the number of shards in the spec and the slots in the status.
 fn whole(shards: u16, slots: &[&[&str]]) -> Option<bool> {
     let shown: Vec<_> = slots
         .iter()

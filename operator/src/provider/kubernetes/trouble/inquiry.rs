@@ -1,6 +1,5 @@
-//! Diagnostic queries ("questions") for causes that the watched objects do not show: the events for
-//! StatefulSets, PVCs and pods, and whether a Secret exists. Queries are only sent while a pod has a problem,
-//! and are repeated every 10 to 60 seconds.
+//! Asks the API server for causes that the watched objects do not show: events of StatefulSets, volumes and pods, and whether a
+//! Secret exists. Requests are sent only while a pod is in trouble, and each question is repeated after 10 to 60 seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,99 +17,98 @@ use tokio::time::timeout;
 use super::super::lock;
 use super::super::secrets::PASSWORD_KEY;
 
-/// A pod that has been missing for less than this is probably just being replaced.
+/// A pod that is missing for less than this time is being replaced.
 const FIRST: Duration = Duration::from_secs(3);
 
-/// Initial interval between repeats of a query. It doubles each time, except for Secrets, where a fix should
-/// be noticed quickly.
+/// The time until a question is asked again. It doubles each time, but for a Secret, whose fix should show soon.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Maximum interval between repeats of a query.
+/// The longest time until a question is asked again.
 const AGAIN_MOST: Duration = Duration::from_secs(60);
 
-/// Request timeout.
+/// The time limit of a request.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// Maximum number of events per request.
+/// The most events that one request returns.
 const EVENTS: u32 = 200;
 
-/// The subject of a query.
+/// The subject of a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum About {
     /// Whether a Secret holds a password.
     Secret,
-    /// Why a StatefulSet has not created a pod.
+    /// Why a StatefulSet has no pod of this name.
     Set,
-    /// Why a PVC is not bound.
+    /// Why a volume is not there.
     Claim,
-    /// Why a scheduled pod is not starting.
+    /// Why a pod does not start on its machine.
     Pod,
 }
 
-/// A diagnostic query to the API server.
+/// A question to the API server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Question {
     about: About,
     /// UID of the object, or the name of a Secret.
     object: String,
-    /// Generation of the object, so that a spec change starts a new query.
+    /// Generation of the object, so that a change of its spec makes a new question.
     generation: Option<i64>,
-    /// The pod that is waiting for the object. Empty for a Secret, which all pods use.
+    /// The pod that waits for the object; empty for a Secret, which all pods use.
     pod: String,
 }
 
 impl Question {
-    /// Creates a query for why a pod is still waiting for an object.
+    /// Asks why a pod still waits for an object.
     #[must_use]
     pub fn of(about: About, object: &ObjectMeta, pod: &str) -> Self {
         let uid = object.uid.clone().unwrap_or_default();
         Self { about, object: uid, generation: object.generation, pod: pod.to_owned() }
     }
 
-    /// Creates a query for whether a Secret exists and contains a password.
+    /// Asks whether a Secret with a password exists.
     #[must_use]
     pub fn secret(name: &str) -> Self {
         Self { about: About::Secret, object: name.to_owned(), generation: None, pod: String::new() }
     }
 }
 
-/// The result of a query.
+/// The answer to a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// No problem was found.
+    /// No fault is known.
     Fine,
     /// The pod's image is being pulled.
     Pulling,
-    /// The problem, as reported by Kubernetes.
+    /// The fault, in the words of Kubernetes.
     Wrong(String),
-    /// The operator is not allowed to read events.
+    /// The operator lacks the right to read events.
     Hidden,
 }
 
-/// Results keyed by query.
+/// Answers by their question.
 pub type Answers = BTreeMap<Question, Answer>;
 
-/// A cluster's active queries and their latest results.
+/// The open questions of a cluster, with their last answers.
 #[derive(Debug, Default)]
 pub struct Inquiry(Mutex<BTreeMap<Question, Asked>>);
 
 #[derive(Debug)]
 struct Asked {
-    /// When the next request is due, and the interval after that.
+    /// When the next request is due, and the time from then to the one after it.
     next: Instant,
     again: Duration,
     answer: Option<Answer>,
 }
 
 impl Inquiry {
-    /// Returns the available results of the active queries.
+    /// The answers to all open questions that have one.
     #[must_use]
     pub fn answers(&self) -> Answers {
         let asked = lock(&self.0);
         asked.iter().filter_map(|(question, asked)| Some((question.clone(), asked.answer.clone()?))).collect()
     }
 
-    /// Replaces the set of active queries. Existing ones keep their results and schedules.
+    /// Replaces the open questions. Those that were open before keep their answers and their times.
     pub fn want(&self, questions: Vec<Question>, now: Instant) {
         let mut asked = lock(&self.0);
         asked.retain(|question, _| questions.contains(question));
@@ -145,7 +143,7 @@ impl Inquiry {
     }
 }
 
-/// Runs a query. Returns `None` on an error that may be transient.
+/// The API server's answer; `None` after an error that may pass.
 async fn answer(client: &Client, namespace: &str, question: &Question) -> Option<Answer> {
     let answer = if question.about == About::Secret {
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
@@ -164,8 +162,7 @@ async fn answer(client: &Client, namespace: &str, question: &Question) -> Option
 
 fn of_secret(secret: Option<&Secret>) -> Answer {
     let Some(secret) = secret else {
-        let text =
-            format!("does not exist; create it with the key {PASSWORD_KEY}, or reference another Secret");
+        let text = format!("does not exist; create it with the key {PASSWORD_KEY}, or name another one");
         return Answer::Wrong(text);
     };
     let value = secret.data.as_ref().and_then(|data| data.get(PASSWORD_KEY));
@@ -175,7 +172,7 @@ fn of_secret(secret: Option<&Secret>) -> Answer {
     }
 }
 
-/// Derives a query's result from events.
+/// Draws the answer to a question from events.
 #[must_use]
 pub fn judge(question: &Question, mut events: Vec<Event>) -> Answer {
     let is_of =
@@ -194,7 +191,7 @@ pub fn judge(question: &Question, mut events: Vec<Event>) -> Answer {
     wrong.map_or(Answer::Fine, Answer::Wrong)
 }
 
-/// Returns when an event was last seen. Kubernetes components use three different fields for this.
+/// The time at which an event was last seen. Kubernetes' components write it into three different fields.
 fn time(event: &Event) -> Option<Timestamp> {
     let series = event.series.as_ref().map(|series| series.last_observed_time.0);
     let last = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
@@ -219,16 +216,16 @@ fn not_made(pod: &str, events: &[Event]) -> Option<String> {
     Some(why.to_owned())
 }
 
-/// Returns the cause of a PVC's latest failure. Normal events are skipped because every retry emits some. The
-/// exception is `FailedBinding`, which reports a missing default StorageClass.
+/// The cause from the newest failure of a volume. Events of type Normal are skipped, since each new attempt writes some; but a missing
+/// default StorageClass is told by one of them, `FailedBinding`.
 fn not_bound(events: &[Event]) -> Option<String> {
     let failed = events.iter().find(|event| is_warning(event));
     let none = || events.iter().find(|event| event.reason.as_deref() == Some("FailedBinding"));
     failed.or_else(none).map(|event| note(event).to_owned())
 }
 
-/// Returns the latest failure since the kubelet last reached the image pull. Prefers an older event to the
-/// summary that the kubelet emits every two minutes, which omits the cause.
+/// The newest failure since the kubelet last got as far as the image. The kubelet also writes a summary every two minutes, which lacks
+/// the cause; an older event is better.
 fn not_started(events: &[Event]) -> Option<String> {
     const GOES_ON: [&str; 4] = ["Pulling", "Pulled", "Created", "Started"];
     let goes_on = |event: &&Event| !event.reason.as_deref().is_some_and(|reason| GOES_ON.contains(&reason));

@@ -1,0 +1,56 @@
+//! The numbers of counters.
+
+/// No longer text is a number. The longest double has 327 characters.
+const LONGEST: usize = 400;
+
+/// A sum of increments. Integers are kept apart, so that they add up exactly.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Amount {
+    /// The sum of the integers.
+    pub integer: i128,
+    /// The sum of the other numbers; never NaN.
+    pub float: f64,
+}
+
+/// Opposite infinities cancel out.
+fn defined(number: f64) -> f64 {
+    if number.is_nan() { 0.0 } else { number }
+}
+
+impl Amount {
+    /// The number in a text, if it is one.
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(Some(text).filter(|text| text.len() <= LONGEST)?).ok()?;
+        match text.parse::<i64>() {
+            Ok(integer) => Some(Self { integer: integer.into(), float: 0.0 }),
+            Err(_) => text
+                .parse()
+                .ok()
+                .filter(|float: &f64| !float.is_nan())
+                .map(|float| Self { integer: 0, float }),
+        }
+    }
+
+    /// The sum of both.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self { integer: self.integer.wrapping_add(other.integer), float: defined(self.float + other.float) }
+    }
+
+    /// The difference of both.
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
+        self.plus(Self { integer: other.integer.wrapping_neg(), float: -other.float })
+    }
+
+    /// The number in decimal digits, without an exponent.
+    #[must_use]
+    pub fn text(self) -> Vec<u8> {
+        match self.float == 0.0 {
+            true => self.integer.to_string(),
+            false => (self.integer as f64 + self.float).to_string(),
+        }
+        .into_bytes()
+    }
+}

@@ -1,0 +1,94 @@
+//! A collection in parts as the base of an append-only file has it: the records are named, and only the changes are written.
+
+use std::sync::Arc;
+
+use kv_disk::Locator;
+
+use super::block::{self, Key};
+use super::leaf::{Filter, Leaf};
+use super::tree::{Fence, To};
+use super::{Parted, Parts, Type};
+use crate::keyspace::value::stream::Marks;
+use crate::keyspace::value::{Stream, Value};
+
+/// All that is in memory of a part, but for the copy of its record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredPart<'a> {
+    /// It belongs to the second tree.
+    pub is_marked: bool,
+    pub fence: Key<'a>,
+    pub count: u32,
+    pub bytes: usize,
+    pub filter: Filter,
+    pub record: Option<Locator>,
+    pub changes: &'a [u8],
+}
+
+impl Parted {
+    /// The number of its type, and when its first field expires.
+    pub(crate) fn head(&self) -> (u8, u64) {
+        (self.of as u8, self.first_expiry)
+    }
+
+    /// Shows the part at a position, which counts through both trees. Returns the position of the next one; `None` if there was none.
+    pub(crate) fn stored_part(&self, position: usize, show: impl FnOnce(StoredPart<'_>)) -> Option<usize> {
+        let is_marked = position >= self.len();
+        let (tree, before) = if is_marked { (&self.marked, self.len()) } else { (&self.main, 0) };
+        let spot =
+            tree.spot(To::Position(position - before)).filter(|spot| position - before < spot.end())?;
+        let (slot, Leaf { count, bytes, filter, .. }) = (self.parts().get(spot.leaf.slot, false), spot.leaf);
+        let (record, changes) = (slot.record, block::bytes(&slot.content.changes));
+        show(StoredPart {
+            is_marked,
+            fence: spot.fence,
+            count: *count,
+            bytes: *bytes,
+            filter: *filter,
+            record,
+            changes,
+        });
+        Some(before + spot.end())
+    }
+}
+
+/// A collection that is put together from its stored parts.
+#[derive(Debug)]
+pub(crate) struct Assembly(Parted);
+
+impl Assembly {
+    /// For what [`Parted::head`] has returned. `None` if there is no such type.
+    pub(crate) fn new(parts: &Arc<Parts>, (number, first_expiry): (u8, u64)) -> Option<Self> {
+        let of = [Type::List, Type::Hash, Type::Set, Type::ZSet, Type::Stream]
+            .into_iter()
+            .find(|of| *of as u8 == number)?;
+        Some(Self(Parted { first_expiry, ..Parted::new(of, parts) }))
+    }
+
+    pub(crate) fn is_stream(&self) -> bool {
+        self.0.of == Type::Stream
+    }
+
+    /// Adds the next part. Returns false if it has no entries, or if there is no such record.
+    pub(crate) fn add(&mut self, part: StoredPart<'_>) -> bool {
+        let Parted { main, marked, reads, .. } = &mut self.0;
+        if part.count == 0 || part.record.is_some_and(|record| !reads.parts.store().retain(record)) {
+            return false;
+        }
+        let leaf = Leaf::stored(
+            &reads.parts,
+            (part.count, part.bytes, part.filter),
+            part.record,
+            part.changes.to_vec(),
+        );
+        if part.is_marked { marked } else { main }.push(Fence::new(part.fence), leaf);
+        true
+    }
+
+    /// The collection. A stream also needs `rest`, which is what [`Stream::without_parts`] has returned.
+    pub(crate) fn finish(self, rest: Option<(Stream, Marks)>) -> Value {
+        match rest {
+            Some((stream, marks)) => stream.with_parts(self.0, marks).into(),
+            None => self.0.into_value(),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! A hash as clients see it: without the fields that have expired but are not removed yet.
+
+use either::Either;
+
+use super::{Hash, Text};
+
+/// The fields of a hash that have not expired.
+#[derive(Clone, Copy, Debug)]
+pub struct Unexpired<'a> {
+    hash: &'a Hash,
+    /// Fields whose time is before this are hidden. It is 0 if there are none.
+    now: u64,
+}
+
+impl<'a> Unexpired<'a> {
+    /// The hash at this Unix time in milliseconds.
+    #[inline]
+    #[must_use]
+    pub fn new(hash: &'a Hash, now: u64) -> Self {
+        Self { hash, now: if (1..now).contains(&hash.first_expiry()) { now } else { 0 } }
+    }
+
+    /// Whether any field is hidden.
+    #[must_use]
+    pub fn hides_any(self) -> bool {
+        self.now != 0
+    }
+
+    /// Fields whose time is before this are hidden.
+    pub(crate) fn now(self) -> u64 {
+        self.now
+    }
+
+    /// The hash with its hidden fields.
+    #[must_use]
+    pub fn whole(self) -> &'a Hash {
+        self.hash
+    }
+
+    fn shows(self, expire_at: u64) -> bool {
+        expire_at == 0 || expire_at >= self.now
+    }
+
+    /// The number of fields. The time that this takes grows with the number of hidden ones.
+    #[must_use]
+    pub fn count(self) -> usize {
+        self.hash.len() - if self.hides_any() { self.hash.expired(self.now).count() } else { 0 }
+    }
+
+    /// The value of a field.
+    #[inline]
+    #[must_use]
+    pub fn get(self, field: &[u8]) -> Option<Text<'a>> {
+        if self.hides_any() { self.get_expiring(field).map(|(value, _)| value) } else { self.hash.get(field) }
+    }
+
+    /// The value of a field, and when it expires (0: never).
+    #[must_use]
+    pub fn get_expiring(self, field: &[u8]) -> Option<(Text<'a>, u64)> {
+        self.hash.get_expiring(field).filter(|(_, time)| self.shows(*time))
+    }
+
+    /// The fields and their values in no particular order.
+    pub fn iter(self) -> impl Iterator<Item = (Text<'a>, Text<'a>)> {
+        if !self.hides_any() {
+            return Either::Left(self.hash.iter());
+        }
+        let shown = self.hash.entries().filter(move |(.., time)| self.shows(*time));
+        Either::Right(shown.map(|(field, value, _)| (field, value)))
+    }
+
+    /// The fields at these positions below [`Unexpired::count`]. A position may occur more than once.
+    #[must_use]
+    pub fn pick(self, positions: &[usize]) -> Vec<(Text<'a>, Text<'a>)> {
+        if !self.hides_any() {
+            return self.hash.pick(positions);
+        }
+        if let Some(parted) = self.hash.parted() {
+            let mut hidden: Vec<_> =
+                self.hash.expired(self.now).map(|field| parted.position(field)).collect();
+            hidden.sort_unstable();
+            // For each hidden field, how many others come before it.
+            hidden
+                .iter_mut()
+                .enumerate()
+                .for_each(|(index, position)| *position = position.saturating_sub(index));
+            let among_all = |index: &usize| index + hidden.partition_point(|before| before <= index);
+            return self.hash.pick(&positions.iter().map(among_all).collect::<Vec<_>>());
+        }
+        let all: Vec<_> = self.iter().collect();
+        positions.iter().filter_map(|index| all.get(*index).copied()).collect()
+    }
+
+    /// A random field.
+    pub fn random(self, random: &mut fastrand::Rng) -> Option<Text<'a>> {
+        const ATTEMPTS: usize = 16;
+        let mut drawn = (0..ATTEMPTS).filter_map(|_| self.hash.nth(random.usize(..self.hash.len().max(1))));
+        let found = drawn.find(|(field, _)| !self.hides_any() || self.get(field).is_some());
+        found.or_else(|| self.pick(&[random.usize(..self.count().max(1))]).pop()).map(|(field, _)| field)
+    }
+
+    /// Checks about `count` fields, and shows those that are not hidden. Returns the next cursor, or 0 at the end.
+    pub fn scan(self, cursor: u64, count: usize, mut show: impl FnMut(&[u8], &[u8])) -> u64 {
+        self.hash.scan(cursor, count, |field, value| {
+            if !self.hides_any() || self.get(field).is_some() {
+                show(field, value);
+            }
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! Decides from numbers alone which segments may be deleted, and which are worth compacting.
+
+use std::collections::BTreeMap;
+
+use crate::locator::{Locator, SEGMENT_MAX, SEGMENTS};
+
+/// Segments take about this part of the live bytes, so that their number stays in the hundreds.
+const SEGMENT_PART: u64 = 100;
+const SEGMENT_MIN: u64 = 256 * 1024;
+
+/// Compaction begins when garbage exceeds this part of the live bytes, and aims at half of it.
+const GARBAGE_PART: u64 = 6;
+/// One compaction copies at most this part of the live bytes, because its copies need room beside the originals.
+const COPIED_PART: u64 = 12;
+
+/// The bytes of all segments.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Of the records that are referred to.
+    pub live: u64,
+    /// Of the files.
+    pub files: u64,
+    /// Of the segments that only the append-only file needs. A rewrite frees them.
+    pub kept: u64,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    len: u64,
+    live: u64,
+    references: usize,
+    /// The number of the latest pin when the last record was given up.
+    died: u64,
+    /// The append-only file may name it.
+    is_kept: bool,
+    /// It has a record that cannot be copied.
+    is_damaged: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    accounts: BTreeMap<u32, Account>,
+    /// The segment that takes new records.
+    open: Option<u32>,
+    last: u32,
+    live: u64,
+    pins: Vec<u64>,
+    latest_pin: u64,
+}
+
+impl Ledger {
+    /// Adds a segment of an earlier process. It is kept until the append-only file is known not to name it.
+    pub(crate) fn found(&mut self, number: u32, len: u64) {
+        self.accounts.insert(number, Account { len, is_kept: true, ..Account::default() });
+        self.last = self.last.max(number);
+    }
+
+    /// The segment and the offset for the next record, if a segment is open and has room.
+    pub(crate) fn end(&self) -> Option<(u32, u64)> {
+        let most = (self.live / SEGMENT_PART).clamp(SEGMENT_MIN, SEGMENT_MAX);
+        Some((self.open?, self.accounts.get(&self.open?)?.len)).filter(|(_, len)| *len < most)
+    }
+
+    /// Opens a segment that begins with `head` bytes. `None` if all numbers are taken.
+    pub(crate) fn begin(&mut self, head: u64) -> Option<u32> {
+        let mut numbers = (self.last + 1..SEGMENTS).chain(0..=self.last);
+        self.last = numbers.find(|number| !self.accounts.contains_key(number))?;
+        self.accounts.insert(self.last, Account { len: head, ..Account::default() });
+        self.open = Some(self.last);
+        self.open
+    }
+
+    /// Counts a new record at the end of its segment, and one reference to it.
+    pub(crate) fn append(&mut self, locator: Locator) {
+        if let Some(account) = self.accounts.get_mut(&locator.segment) {
+            account.len = locator.end();
+        }
+        self.retain(locator);
+    }
+
+    /// Counts a reference. Returns false if there is no such record.
+    pub(crate) fn retain(&mut self, locator: Locator) -> bool {
+        let account = self.accounts.get_mut(&locator.segment).filter(|account| locator.end() <= account.len);
+        let Some(account) = account else { return false };
+        account.live += locator.extent();
+        account.references += 1;
+        self.live += locator.extent();
+        true
+    }
+
+    pub(crate) fn release(&mut self, locator: Locator) {
+        let Some(account) = self.accounts.get_mut(&locator.segment) else { return };
+        debug_assert!(account.live >= locator.extent(), "a record is released once for each reference");
+        account.live = account.live.saturating_sub(locator.extent());
+        account.references = account.references.saturating_sub(1);
+        account.died = self.latest_pin;
+        self.live = self.live.saturating_sub(locator.extent());
+    }
+
+    pub(crate) fn live(&self) -> u64 {
+        self.live
+    }
+
+    pub(crate) fn note_damage(&mut self, segment: u32) {
+        self.accounts.get_mut(&segment).into_iter().for_each(|account| account.is_damaged = true);
+    }
+
+    pub(crate) fn forget_damage(&mut self) {
+        self.accounts.values_mut().for_each(|account| account.is_damaged = false);
+    }
+
+    pub(crate) fn pin(&mut self) -> u64 {
+        self.latest_pin += 1;
+        self.pins.push(self.latest_pin);
+        self.latest_pin
+    }
+
+    pub(crate) fn unpin(&mut self, pin: u64) {
+        if let Ok(index) = self.pins.binary_search(&pin) {
+            self.pins.remove(index);
+        }
+    }
+
+    /// Keeps the segments that have had a live record since a pin; with `only` no others.
+    pub(crate) fn keep(&mut self, pin: u64, only: bool) {
+        for account in self.accounts.values_mut() {
+            account.is_kept = account.live > 0 || account.died >= pin || (account.is_kept && !only);
+        }
+    }
+
+    pub(crate) fn keep_nothing(&mut self) {
+        self.accounts.values_mut().for_each(|account| account.is_kept = false);
+    }
+
+    /// Forgets the segments that nobody needs, apart from those that are `busy`, and returns their numbers.
+    pub(crate) fn take_dead(&mut self, busy: impl Fn(u32) -> bool) -> Vec<u32> {
+        let oldest = self.pins.first().copied().unwrap_or(u64::MAX);
+        let is_dead = |account: &Account| account.live == 0 && account.died < oldest && !account.is_kept;
+        let dead = self.accounts.extract_if(.., |number, account| is_dead(account) && !busy(*number));
+        dead.map(|(number, _)| number).collect()
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        let all = || self.accounts.values();
+        let kept =
+            all().filter(|account| account.live == 0 && account.is_kept).map(|account| account.len).sum();
+        Space { live: self.live, files: all().map(|account| account.len).sum(), kept }
+    }
+
+    /// The segments whose live records should be copied, ascending. None while there is little garbage. Several have `most` records
+    /// at most, since a segment that is only partly copied frees nothing.
+    pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
+        let may_go = |(number, account): &(&u32, &Account)| {
+            account.live > 0 && !account.is_damaged && self.open != Some(**number)
+        };
+        let mut sparse: Vec<_> = self.accounts.iter().filter(may_go).collect();
+        let garbage_of = |account: &Account| account.len.saturating_sub(account.live);
+        let mut garbage: u64 = sparse.iter().map(|(_, account)| garbage_of(account)).sum();
+        if garbage <= (self.live / GARBAGE_PART).max(SEGMENT_MIN) {
+            return Vec::new();
+        }
+        sparse.sort_by_key(|(_, account)| account.live * 1000 / account.len.max(1));
+        let (mut victims, mut copied, mut records) = (Vec::new(), 0, 0);
+        for (number, account) in sparse {
+            records += account.references;
+            let is_enough = copied > self.live / COPIED_PART || (records > most && copied > 0);
+            if garbage <= self.live / GARBAGE_PART / 2 || is_enough {
+                break;
+            }
+            victims.push(*number);
+            (garbage, copied) = (garbage - garbage_of(account), copied + account.live);
+        }
+        victims.sort_unstable();
+        victims
+    }
+}
